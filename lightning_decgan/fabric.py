@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from dataclasses import replace
 from functools import cache, partial, wraps
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal, override
@@ -198,7 +199,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
     @property
     @override
     def root_device(self) -> torch.device:
-        if self.settings.mode.is_open:
+        if self.settings.plan.may_join:
             return own_device(self.parallel_devices[0])
         return self.parallel_devices[self.local_rank]
 
@@ -221,7 +222,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
 
     @override
     def _configure_launcher(self) -> None:
-        if self.settings.mode.is_open:  # also under `srun`
+        if self.settings.plan.may_join:  # also under `srun`
             self.cluster_environment = start.OpenEnvironment()
         else:
             start.check_fork(self._start_method, self.parallel_devices)
@@ -266,7 +267,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         """
         allow_default_device(dataloader)
         if self._peers is not None and not self._has_published:
-            is_compared = self.settings.data is None and not self.settings.mode.has_rounds
+            is_compared = self.settings.data is None and self.settings.plan.may_have_sites
             Sites(self._peers, self.settings).publish(own_data.describe(dataloader, is_compared))
             self._has_published = True
             self._sampler = sampler_of(dataloader)
@@ -319,7 +320,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
     @property
     def _may_have_group(self) -> bool:
         workers_here = max(self.num_processes, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
-        is_default = self.settings.group_devices is None and (self.settings.mode.is_open or self.num_nodes > 1)
+        is_default = self.settings.group_devices is None and (self.settings.plan.may_join or self.num_nodes > 1)
         return workers_here > 1 and (is_default or bool(self.settings.group_devices))
 
     def _no_sync(self, module: Module, enabled: bool = True) -> AbstractContextManager[None]:
@@ -370,7 +371,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
             return self._driver
         if self._peers is None or not self._loop.optimizers():
             raise RuntimeError("there is no progress yet: call fabric.setup(model, optimizer) first")
-        if self.settings.mode.is_open and self.settings.pace == "equal" and not reads_progress:
+        if self.settings.plan.may_join and self.settings.pace == "equal" and not reads_progress:
             # With fewer than `min_workers`, training pauses until others join. Here none can, so never pause.
             self.settings.min_workers = 1
             self._refuse_if_late(self._peers)
@@ -378,8 +379,8 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         if (earlier := DecentralizedGossipStrategy._gossiping) is not None:
             earlier._end()
         self._peers.begin_session()
-        policy = self.settings.policy._replace(has_own_counts=self.settings.pace == "equal" and not reads_progress)
-        driver = self._driver = LoopDriver(self._loop, self._peers, self.settings, self._same_start, policy)
+        plan = replace(self.settings.plan, has_own_counts=self.settings.pace == "equal" and not reads_progress)
+        driver = self._driver = LoopDriver(self._loop, self._peers, self.settings, self._same_start, plan)
         driver.engine.replicas.scaler = getattr(self.precision, "scaler", None)
         DecentralizedGossipStrategy._gossiping = self
         # Fabric has no hook for the end of training. `atexit` would run too late, because Python first waits for the
@@ -480,7 +481,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         if pid != os.getpid() or self._driver is None:  # a loader's forked process runs this at its exit too
             return
         error = getattr(sys, "last_value", None)
-        if isinstance(error, Exception) and not isinstance(error, PeerError) and not self.settings.mode.is_open:
+        if isinstance(error, Exception) and not isinstance(error, PeerError) and not self.settings.plan.may_join:
             self._driver.engine.peers.mesh.fail(describe_error(error, self._driver.engine.sites.is_private))
         self._end(is_over=error is None)
 

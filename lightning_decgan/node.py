@@ -122,7 +122,7 @@ class Node:
         The result holds only tensors and plain values. The tensors are not copied, so further training changes them.
         """
         self.engine.launcher.journal.add(Note.STATE_TAKEN, text=str(self.engine.steps))
-        gossip = self.engine.exchanges.state_dict() if self.engine.settings.mode.has_rounds else None
+        gossip = self.engine.exchanges.state_dict() if self.engine.settings.plan.has_shards else None
         return {
             **self._loop.state_dict(),
             "worker": self.engine.peers.mesh.worker,

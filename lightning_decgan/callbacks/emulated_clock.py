@@ -87,7 +87,7 @@ class EmulatedClock(Callback):
             strategy.line = self.line
             return
         assert strategy.engine is not None
-        self.line.delays_swaps = not strategy.settings.mode.has_rounds
+        self.line.delays_swaps = not strategy.settings.plan.in_rounds
         strategy.peers.mesh.line = self.line
         strategy.engine.gossiper.emulated_step_seconds = self.line.step_seconds
         self._counted = _gossip_counts(strategy)

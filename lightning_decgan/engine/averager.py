@@ -54,7 +54,7 @@ class Averager:
     @property
     def lag(self) -> Lag:
         """Whether this worker has missed steps since the last mean, and still does."""
-        if not self._settings.mode.has_rounds and not self._freshness_watch.counts_in_mean():
+        if self._settings.plan.weighs_by_work and not self._freshness_watch.counts_in_mean():
             return Lag.STALE
         if not self._pacing.has_skipped:
             return Lag.NONE
@@ -67,11 +67,11 @@ class Averager:
         """Compute the average, in which this worker has the weight `mass`. All workers must call this."""
         steps = self._gossiper.totals.steps
         swaps = self._peers.swaps
-        has_rounds = self._settings.mode.has_rounds
-        if not has_rounds:
+        in_rounds = self._settings.plan.in_rounds
+        if not in_rounds:
             swaps.close()
         self._gossiper.settle()
-        if not has_rounds:
+        if not in_rounds:
             self._freshness_watch.compare(steps)
         lag = self.lag
         self._pacing.has_skipped = False
@@ -100,8 +100,8 @@ class Averager:
             correct_means(self._layout.codebooks.values(), self._consensus.means, self._peers.collectives)
         if world.moment == (LAST, LAST, 0) and (world.is_outside or {*world.workers} - {*world.present()}):
             _log.warning("workers were disconnected during the final average, so their final weights may differ")
-        if not has_rounds:
-            swaps.open(has_rounds)
+        if not in_rounds:
+            swaps.open(in_rounds)
         if world.is_first and is_new:
             self._report_distances(steps)
         self._consensus.settle()

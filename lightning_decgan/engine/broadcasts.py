@@ -147,7 +147,7 @@ class Broadcasts:
                 return True
             # Without common rounds, the source may have counted other steps, or may pause the training.
             is_hopeless = source in self._collectives.awaited or time.perf_counter() - began > mesh.members.timeout
-            return is_hopeless and not self._sites.has_rounds
+            return is_hopeless and self._sites.plan.shares_progress
 
         if may_wait and awaited_step:
             mesh.wait(is_done_waiting, lambda: [source], f"in {_WHAT}")

@@ -20,7 +20,7 @@ In a group every member makes all these calls. They have the same gradients (`gr
 (`replicas.py`), and their leader gossips and decides for all. A worker that is alone leads a group of one.
 
 A run "has rounds" if all workers exchange parameters after the same batches. With `pace="own"`, `data="own"` or `decgan
-run` it is asynchronous instead: two neighbours exchange whenever both are ready (`gossip/mode.py`).
+run` it is asynchronous instead: two neighbours exchange whenever both are ready (`gossip/plan.py`).
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -51,12 +52,12 @@ from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.isolation import Isolation
 from lightning_decgan.gossip.exchange.stall import StallWarning
 from lightning_decgan.gossip.joining.front_end import Training
-from lightning_decgan.gossip.mode import PacePolicy
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.model.layout import Layout
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.optimizers.weight_copies import moving_along
+from lightning_decgan.gossip.plan import Plan
 from lightning_decgan.gossip.progress.clock import BatchRecord, Clock, Position
 from lightning_decgan.gossip.progress.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.progress.pacing import Pacing
@@ -89,7 +90,7 @@ class Engine:
         training: the front end's model, optimizers and progress. The model must have the first worker's weights.
         peers: the connections to the other workers.
         settings: the user's settings.
-        policy: how the workers keep in step; by default as the settings say.
+        plan: how the workers keep in step; by default as the settings say.
         trained: parameters that gossip from the start, although their optimizers are not known yet.
         interrupt: is called during long waits, and may raise.
         same_start: compares what the workers have loaded. A Trainer needs none, as it sends its checkpoint to all.
@@ -101,7 +102,7 @@ class Engine:
         peers: Peers,
         settings: Settings,
         *,
-        policy: PacePolicy | None = None,
+        plan: Plan | None = None,
         trained: Iterable[Tensor] = (),
         interrupt: Callable[[], None] = lambda: None,
         same_start: SameStart | None = None,
@@ -109,7 +110,7 @@ class Engine:
         self.peers = peers
         self.settings = settings
         self._training = training
-        self.policy = policy or settings.policy
+        self.plan = plan or settings.plan
         self.interrupt = interrupt
         self.same_start = same_start
         self.launcher = current_launcher()
@@ -188,11 +189,11 @@ class Engine:
         self.consensus.broadcasts = self.broadcasts
         self.joiner = Joiner(self, training, self._freshness_watch)
 
-        collectives.outlive_losses = self.policy.outlives_losses
-        collectives.only_root_waits = self.policy.only_root_waits
+        collectives.outlive_losses = self.plan.outlives_losses
+        collectives.only_root_waits = self.plan.only_root_waits
         collectives.before = self._before_collective
         collectives.after = self.gossiper.go_on
-        swaps.open(settings.mode.has_rounds)
+        swaps.open(settings.plan.in_rounds)
 
     def _compare_workers(self, module: Module) -> dict[str, Any]:
         """Raise an error if the workers differ; returns the description with which a joining worker compares itself."""
@@ -209,7 +210,7 @@ class Engine:
             *(f"optimizer {type(optimizer).__name__}" for optimizer in training.optimizers()),
         ]
         code_digests = {}
-        if settings.mode.is_open:
+        if settings.plan.may_join:
             code_digests = consistency.digest_code(module)
         consistency.compare_workers(self.peers.collectives, lines, code_digests)
         self.peers.mesh.tell(work=consistency.digest_lines(lines))
@@ -224,23 +225,36 @@ class Engine:
         """Set the number of steps, as after a skip, a join or a resume. Otherwise only `Gossiper.step` changes it."""
         self.gossiper.totals.steps = steps
 
-    def form_group(self) -> None:
-        """Form this worker's group. Call this when it has described its data, and before it resumes or begins."""
+    def form_group(self, scaler: Any = None) -> None:
+        """Form this worker's group. Call this when it has described its data, and before it resumes or begins.
+
+        `scaler` is the program's `GradScaler`, if it has one.
+        """
+        self.replicas.scaler = scaler
         grouping = Grouping(self.peers, self.settings, self.sites, self.gossiper.vector.device)
         on_machine, on_device = grouping.form(self.group)
         self.roster.follow_groups()
-        self.optimizers.gets_increments = self.settings.mode.is_open or self.group.size < len(self.peers.world.workers)
+        self.optimizers.gets_increments = self.plan.may_join or self.group.size < len(self.peers.world.workers)
         self.exchanges.follow_group(on_machine, on_device)
         self.gradients.watch_parameters()
 
-    def begin(self, is_resumed: bool = False) -> None:
-        """Start the training; a worker that arrives after the run has begun joins it here."""
+    def allow_skipping(self) -> None:
+        """Let slower workers skip steps, because the program has declared that harmless. Call this before `begin`."""
+        self.plan = replace(self.plan, may_skip=True)
+
+    def begin(self, is_resumed: bool = False, may_end_apart: bool = False) -> None:
+        """Start the training; a worker that arrives after the run has begun joins it here.
+
+        Args:
+            is_resumed: whether the gossip has been restored from a checkpoint.
+            may_end_apart: whether workers may end an epoch after different steps without knowing it.
+        """
         mesh = self.peers.mesh
         session = self.peers.mesh.session
-        self.peers.collectives.is_by_moment = self.policy.pairs_by_moment and not self.policy.has_own_counts
-        self.clock.is_shared = not self.settings.mode.has_rounds
-        self.roster.may_skip = self.policy.may_skip
-        if self.policy.may_skip or not self.settings.overlap or self.settings.is_emulated:
+        self.peers.collectives.is_by_moment = self.plan.pairs_by_moment
+        self.clock.is_shared = self.plan.shares_progress
+        self.roster.may_skip = self.plan.may_skip
+        if self.plan.may_skip or not self.settings.overlap or self.settings.is_emulated:
             self.slow_machine.advice = None
         self.recorder.begin()
         mesh.on("about", lambda message: message.head == session and self._about)
@@ -252,7 +266,7 @@ class Engine:
         if not is_resumed:
             self.gossiper.exchange.begin_outer_step()
         # An outer step moves the mean when its exchange is applied, and `Auto` may let exchanges finish late.
-        if self.settings.outer is not None or self.exchanges.may_use_auto:
+        if self.settings.outer is not None or self.exchanges.may_use_auto or may_end_apart:
             self.gossiper.may_be_late = True
         if self.optimizers.given:
             self.optimizers.scale.check_count(len(self.optimizers.given))
@@ -293,7 +307,7 @@ class Engine:
     @property
     def _waited_seconds(self) -> float:
         """How long this worker has waited for others so far. With rounds, a slower neighbour makes its gossip late."""
-        for_gossip = self.gossiper.totals.wait_seconds if self.settings.mode.has_rounds else 0.0
+        for_gossip = self.gossiper.totals.wait_seconds if self.plan.in_rounds else 0.0
         return self.peers.collectives.seconds + self.broadcasts.seconds + for_gossip
 
     def correct_gradients(self, optimizer: Optimizer, scaler: Any = None) -> None:
@@ -317,7 +331,7 @@ class Engine:
         self._exchange()
         # Only the leader has added increments. Its followers need them before they compute the next gradient.
         self.replicas.broadcast("the gossip after a step", None, with_buffers=True)
-        self.broadcasts.after_step(self.steps + self.gossiper.step_offset, may_wait=not self.policy.may_skip)
+        self.broadcasts.after_step(self.steps + self.gossiper.step_offset, may_wait=not self.plan.may_skip)
         self._close_step()
         self.recorder.core_seconds += time.thread_time() - began
 
@@ -376,13 +390,16 @@ class Engine:
         # A failure of any worker must stop all, and a wait checks only the workers that it waits for.
         self.peers.mesh.check()
 
-    def end_batch(self, samples: float, record: BatchRecord | None = None, is_urgent: bool = False) -> None:
+    def end_batch(
+        self, samples: float, record: BatchRecord | None = None, is_urgent: bool = False, may_skip: bool = True
+    ) -> None:
         """Record the time of a batch and publish this worker's progress. Call this after all hooks of the batch.
 
         Args:
             samples: the size of the batch.
             record: the progress to publish, if the front end has more to report than `Training.batch_record` returns.
             is_urgent: send the batch record at once, because this worker is about to wait for the others.
+            may_skip: false if the program's recent steps leave too few to skip.
         """
         collectives = self.peers.collectives
         roster = self.roster
@@ -400,11 +417,11 @@ class Engine:
             self._batches_with_collectives += 1
         else:
             self._batches_with_collectives = 0
-        roster.may_skip = self.policy.may_skip and self._batches_with_collectives < _LOCKSTEP_BATCHES
+        roster.may_skip = may_skip and self.plan.may_skip and self._batches_with_collectives < _LOCKSTEP_BATCHES
         enters_lockstep = self._batches_with_collectives == _LOCKSTEP_BATCHES
-        if enters_lockstep and not self.settings.mode.has_rounds and self.peers.world.is_first:
+        if enters_lockstep and self.plan.shares_progress and self.peers.world.is_first:
             self.events.add_once("lockstep", self.steps, None, explain_lockstep(call))
-        if not self.settings.mode.has_rounds and not self.peers.world.is_outside:
+        if self.plan.shares_progress and not self.peers.world.is_outside:
             self.clock.publish(record or self._training.batch_record(), is_urgent)
 
     def gossip_while_idle(self) -> None:
@@ -421,7 +438,7 @@ class Engine:
     def between_batches(self) -> None:
         """Send the state to joining workers, and rejoin after an eviction.
 
-        Call this between two batches if workers can miss batches (`PacePolicy.pairs_by_moment`).
+        Call this between two batches if workers can miss batches (`Plan.may_miss_batches`).
         """
         self._serve_and_pause()
         self.pacing.note_progress(self.steps)
@@ -473,12 +490,12 @@ class Engine:
         collectives.check_losses()
         has_changed = self.roster.note_changes(self.steps)
         remaining = len(mesh.view.workers)
-        if has_changed and remaining < self.settings.min_workers and not self.settings.mode.is_open:
+        if has_changed and remaining < self.settings.min_workers and not self.plan.may_join:
             raise WorkerLost(f"{remaining} workers are left, fewer than min_workers={self.settings.min_workers}")
         if self.roster.is_due:
             self.publish_status()
             self.slow_machine.look(self.steps)
-        elif self.steps.bit_count() == 1 and not self.settings.mode.has_rounds:  # a short run ends before that is due
+        elif self.steps.bit_count() == 1 and self.plan.may_have_sites:  # a short run ends before that is due
             self.sites.warn_if_not_compared()
         self.launcher.follow(mesh, self.steps)
 
@@ -486,7 +503,7 @@ class Engine:
         """Publish this worker's step, speed and distance from its neighbours, and recompute the averaging weights."""
         if (distance := self.drift.distance) is not None:
             self.peers.mesh.note(distance=distance)
-        if self.settings.mode.has_rounds:
+        if not self.plan.weighs_by_work:
             self.roster.publish_speed(self.steps)
             return
         self.roster.report(self.steps)
@@ -506,7 +523,7 @@ class Engine:
 
     def take_average(self) -> None:
         """Compute the mean of all workers and store it in `consensus`; all workers must call this."""
-        if self.settings.mode.has_rounds:  # a checkpoint then holds each member's own weights
+        if self.plan.has_shards:  # a checkpoint then holds each member's own weights
             self.settle()
         self.averager.take(self._influence.mass_in_mean())
         self.recorder.flush()
@@ -625,7 +642,7 @@ class Engine:
 
     def _must_pause(self) -> bool:
         mesh = self.peers.mesh
-        if len({*mesh.view.workers, mesh.worker}) >= self.settings.min_workers or not self.settings.mode.is_open:
+        if len({*mesh.view.workers, mesh.worker}) >= self.settings.min_workers or not self.plan.may_join:
             return False
         # The error may be one that all workers raise. This one must get there too, or it would wait for good.
         for worker, reason in mesh.view.gone.items():

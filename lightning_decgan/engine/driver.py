@@ -12,7 +12,7 @@ from lightning_decgan.engine.core import Engine
 from lightning_decgan.engine.plain_loop import PlainLoop
 from lightning_decgan.engine.replicas import END_OF_STEP
 from lightning_decgan.engine.same_start import SameStart
-from lightning_decgan.gossip.mode import PacePolicy
+from lightning_decgan.gossip.plan import Plan
 from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.workers.sites import Data, Sites
 from lightning_decgan.peers.group import COLLECTIVE, Call
@@ -37,12 +37,12 @@ class LoopDriver:
         peers: Peers,
         settings: Settings,
         same_start: SameStart | None,
-        policy: PacePolicy | None = None,
+        plan: Plan | None = None,
         trained: Iterable[Tensor] = (),
     ) -> None:
         loop.guard(Sites(peers, settings))
         self._loop = loop
-        self.engine = Engine(loop, peers, settings, policy=policy, trained=trained, same_start=same_start)
+        self.engine = Engine(loop, peers, settings, plan=plan, trained=trained, same_start=same_start)
         self._is_progress_read = False
         self.follow_step: Callable[[], None] = self._end_and_begin_step
         self.engine.group.stand_ins.append(self._stand_in)
@@ -71,7 +71,7 @@ class LoopDriver:
         engine = self.engine
         loop = self._loop
         engine.move_to(loop.steps)
-        if engine.policy.pairs_by_moment:
+        if engine.plan.may_miss_batches:
             engine.between_batches()
             # The loop has a single epoch, number 0.
             skipped_records = engine.choose_skipped(lambda: engine.pacing.choose((0, loop.steps)))
@@ -80,7 +80,7 @@ class LoopDriver:
             engine.move_to(loop.steps)  # a skip or a rejoin has moved the loop
             engine.wait_for_stragglers()
             engine.move_to(loop.steps)  # this worker may also rejoin while it waits
-            if engine.policy.may_skip and engine.roster.stays_slower and not self._is_progress_read:
+            if engine.plan.may_skip and engine.roster.stays_slower and not self._is_progress_read:
                 detail = (
                     "all workers wait for this slower one, which cannot skip steps because the training loop counts"
                     " them itself. Read the step count from `node.progress` (or `fabric.strategy.progress`) instead"

@@ -25,10 +25,10 @@ class Notices:
 
     def __init__(self, engine: Engine, edits: Edits, has_epoch_hooks: Callable[[], bool]) -> None:
         self._mesh, self._world = engine.peers.mesh, engine.peers.world
-        self._clock, self._policy = engine.clock, engine.policy
+        self._engine = engine
         self._edits, self._has_epoch_hooks = edits, has_epoch_hooks
         self._sharing = engine.sites.sharing_in_training(engine.sharing.declarations.module)
-        self._may_wait = engine.settings.mode.has_rounds and engine.settings.max_delay == 0
+        self._may_wait = not engine.plan.shares_progress and engine.settings.max_delay == 0
         # The worker that has promised a notice for the next epoch, if any.
         self._promised_by = None if self._world.is_outside else self._world.workers[0]
         self._is_joining = self._world.is_outside  # then the notice of its first epoch may have been sent without it
@@ -71,7 +71,7 @@ class Notices:
 
     def _is_overdue(self, epoch: int, seconds: float) -> bool:
         """Whether a notice that was not promised may be lost. At equal pace, the first worker's hooks may take long."""
-        has_begun = self._policy.may_skip or self._clock.furthest.epoch >= epoch
+        has_begun = self._engine.plan.may_skip or self._engine.clock.furthest.epoch >= epoch
         return seconds > self._mesh.world_timeout / 2 or (has_begun and seconds > _UNPROMISED_SECONDS)
 
     def _wait_for(self, first: int, epoch: list[int], is_overdue: Callable[[float], bool]) -> None:

@@ -98,11 +98,11 @@ class Exchanges:
             pauses = None
             if has_streams(vector.device):
                 pauses = Pauses(vector.device, lambda: peers.swaps.memory.setups)
-            if is_on_several_machines and settings.mode.has_rounds:
+            if is_on_several_machines and settings.plan.in_rounds:
                 self._bandwidth_check = BandwidthCheck(mesh, pauses)
             elif is_on_several_machines:  # such a run is not repeatable in any case
                 self._compression = Auto()
-            elif pauses is not None and settings.mode.has_rounds and mesh.place.workers > 1:
+            elif pauses is not None and settings.plan.in_rounds and mesh.place.workers > 1:
                 self._bandwidth_check = BandwidthCheck(mesh, pauses)
                 self._needs_gpus = True
                 mesh.note(on_gpu=mesh.session)
@@ -110,7 +110,7 @@ class Exchanges:
         vector = layout.follow(vector)
         self._check_memory(vector, Sharers(), Sharers())  # before the buffers take it
         gossiper_class = Gossiper
-        if not settings.mode.has_rounds:
+        if not settings.plan.in_rounds:
             gossiper_class = AsynchronousGossiper
         self.gossiper = gossiper_class(
             vector, self._make_exchange(vector), settings.overlap, settings.gossip_every, settings.max_delay
@@ -129,7 +129,7 @@ class Exchanges:
     def _check_memory(self, vector: FlatVector, on_machine: Sharers, on_device: Sharers) -> None:
         settings = self._settings
         optimizers = self._training.optimizers()
-        if self._peers.mesh.place.workers > 1 or settings.mode.is_open:
+        if self._peers.mesh.place.workers > 1 or settings.plan.may_join:
             is_corrected = settings.corrects(has_sites=settings.data == "own")
             has_leads = bool(settings.slow_momentum) and not isinstance(settings.lr_scale, int | float)
             has_leads = has_leads and all(is_known(each) and suitable_groups(each) for each in optimizers)
@@ -145,11 +145,11 @@ class Exchanges:
         topology, rounds = self._merge_rounds()
         if not is_exact_on_device(vector, self._compression, rounds, settings.outer):
             return 0
-        if settings.mode.has_rounds:
+        if settings.plan.in_rounds:
             swaps = max(map(topology.degree, topology.members))
         else:  # it may answer one neighbour, and begin with another
             swaps = min(max(self._peers.world.size - 1, 1), 2)
-        may_correct = settings.corrects(has_sites=settings.data == "own" or settings.mode.is_open)
+        may_correct = settings.corrects(has_sites=settings.data == "own" or settings.plan.may_join)
         return swaps if has_room_for_exact_swaps(vector, swaps, may_correct) else 0
 
     def follow_group(self, on_machine: Sharers, on_device: Sharers) -> None:
@@ -200,7 +200,7 @@ class Exchanges:
         self.layout.has_exact_buffers = "buffers" in state["exchange"]
         self.update_layout()  # a callback may have unfrozen parameters by now
         # A learning rate search may have advanced the round counter.
-        self._peers.swaps.open(self._settings.mode.has_rounds)
+        self._peers.swaps.open(self._settings.plan.in_rounds)
         self.assign_codebook_restarts()
         if self.may_use_auto and common is not None:
             self.origin.take(self.gossiper.vector, common)
@@ -319,7 +319,7 @@ class Exchanges:
     def _merge_rounds(self) -> tuple[Topology, int]:
         """Return the topology and the rounds of an exchange. Where it pays, t rounds become one round of W^t."""
         rounds = self._settings.rounds
-        if self._settings.mode.has_rounds and merges_well(self.topology, rounds):
+        if self._settings.plan.in_rounds and merges_well(self.topology, rounds):
             return PowerTopology(self.topology, rounds), 1
         return self.topology, rounds
 
@@ -355,7 +355,7 @@ class Exchanges:
         }
         if not self._group.is_leader:  # with fragments it has no buffers
             arguments |= {"compression": Auto(), "rounds": 1, "outer": None}
-        if settings.mode.has_rounds:
+        if settings.plan.in_rounds:
             return CorrectedRounds(self.correction, **arguments)
         fast = Neighborhood(worker, topology, roster.fast)
         return CorrectedExchange(

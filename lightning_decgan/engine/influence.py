@@ -22,11 +22,11 @@ class Influence:
 
     def mass_in_mean(self) -> float:
         """Return the weight of this worker's group in the mean of all workers. With rounds, `factors` weights it."""
-        return 1.0 if self.settings.mode.has_rounds else self.roster.weight.mass
+        return self.roster.weight.mass if self.settings.plan.weighs_by_work else 1.0
 
     def factors(self) -> tuple[float, float]:
         """Return the factor on this worker's steps, and the number of groups N for the factor on learning rates."""
-        if not self.settings.mode.has_rounds:
+        if self.settings.plan.weighs_by_work:
             return self.roster.weight.factor, self.roster.effective_workers
         sizes = self.roster.sizes(self.peers.world.workers)
         workers = sizes.total()
@@ -40,6 +40,6 @@ class Influence:
         mesh = self.peers.mesh
         if len(mesh.view.workers) <= self.group.size or not self.settings.corrects(self.roster.has_sites):
             return 0.0
-        if self.settings.mode.has_rounds:
+        if not self.settings.plan.weighs_by_work:
             return self.group.size / len(mesh.view.workers)
         return share_of(mesh.worker, self.roster.weighting.weights)

@@ -259,7 +259,7 @@ def _check_amount(config: DictConfig, trainer: Trainer, callbacks: dict[str, Any
 def _declare_speed(config: DictConfig, trainer: Any) -> None:
     """Choose the faster ways that are right for this command, where the user has left the choice open."""
     strategy = trainer.strategy
-    if not isinstance(strategy, DecentralizedGossipStrategy) or strategy.settings.mode.has_rounds:
+    if not isinstance(strategy, DecentralizedGossipStrategy) or not strategy.settings.plan.may_miss_batches:
         return
     if strategy.settings.may_declare_pace:
         strategy.settings.assign("pace", "own")

@@ -7,7 +7,7 @@ progress/      how far the training has come, and who skips or waits
 metrics/       how torchmetrics are computed across workers
 seeding/       which random numbers a worker draws
 workers/       who takes part, and how fast each worker is
-settings.py    the user's settings; mode.py has the mode of the run that follows from them
+settings.py    the user's settings; plan.py has the kind of run that follows from them
 compression/   how a message is encoded
 outer.py       momentum on what has changed between two exchanges
 averaging/     the average of all workers

@@ -12,9 +12,9 @@ from numbers import Real
 from typing import Any, Literal
 
 from lightning_decgan.gossip.compression import Auto, BFloat16, Exact, build_compression
-from lightning_decgan.gossip.mode import Mode, PacePolicy
 from lightning_decgan.gossip.optimizers.lr_scale import Setting, check_setting
 from lightning_decgan.gossip.outer import OuterNesterov
+from lightning_decgan.gossip.plan import Plan, make_plan
 from lightning_decgan.gossip.sharing.declarations import Declared, check_names
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import RUN_OPTIONS, check_workers, is_open_run
@@ -167,7 +167,7 @@ class Settings:
             self.lr_scale = 1.0
         if self.site_correction is None and not self.overlap:
             self.site_correction = False
-        if self.mode.is_open and self.may_compress:  # a worker that joins later may have a slow network
+        if self._is_open and self.may_compress:  # a worker that joins later may have a slow network
             self.compression = Auto()
 
     def corrects(self, has_sites: bool) -> bool:
@@ -189,40 +189,32 @@ class Settings:
         return self.overlap and (may_be_auto or self.max_delay != 0)
 
     @property
-    def mode(self) -> Mode:
-        """The mode of the run, which follows from the launcher, `pace` and `data`."""
-        if self._is_open:
-            return Mode.OPEN
-        if self.is_emulated and self.follows_network:  # as under `decgan run`
-            return Mode.ASYNCHRONOUS
-        return Mode.ROUNDS if self.pace != "own" and self.data != "own" else Mode.ASYNCHRONOUS
-
-    @property
-    def policy(self) -> PacePolicy:
-        """How the workers keep in step with these settings."""
-        mode = self.mode
-        return PacePolicy(
+    def plan(self) -> Plan:
+        """How the workers keep in step, which follows from the launcher, `pace` and `data`."""
+        is_like_open = self._is_open or (self.is_emulated and self.follows_network)
+        return make_plan(
+            in_rounds=not is_like_open and self.pace != "own" and self.data != "own",
             may_skip=self.pace == "own",
-            pairs_by_moment=not mode.has_rounds,
-            outlives_losses=self.on_failure == "continue" or mode.is_open,
+            may_join=self._is_open,
+            outlives_losses=self.on_failure == "continue" or self._is_open,
         )
 
     @property
     def may_declare_pace(self) -> bool:
         """Whether the user has left the pace open in a run that has no common rounds to lose."""
         # Emulated machines are equally fast, however their workers share the cores.
-        return self.pace is None and self.overlap and not self.mode.has_rounds and not self.is_emulated
+        return self.pace is None and self.overlap and self.plan.may_miss_batches and not self.is_emulated
 
     @property
     def waits(self) -> tuple[float, float]:
         """The timeouts in seconds: for a silent worker, and for one that responds but does not reach a collective."""
         # Under `decgan run` workers rejoin by themselves, so evicting one by mistake costs little.
-        timeout = self.timeout or timedelta(seconds=10 if self.mode.is_open else 30)
+        timeout = self.timeout or timedelta(seconds=10 if self._is_open else 30)
         return timeout.total_seconds(), self.world_timeout.total_seconds()
 
     def make_topology(self, workers: int) -> Topology:
         """Build the first topology for these workers; raises a ValueError if it cannot, or if they are too few."""
-        if self.mode.is_open:
+        if self._is_open:
             if not isinstance(self.topology, str) and not callable(self.topology):
                 raise ValueError(
                     "topology must be a name or a function of the number of workers with decgan run, whose workers come"
@@ -232,7 +224,7 @@ class Settings:
         elif self.min_workers > workers:
             raise ValueError(f"min_workers must be at most {workers}, as many as there are, found {self.min_workers}")
         check_workers(workers)
-        if self.group_devices and self.machines and not self.mode.is_open:
+        if self.group_devices and self.machines and not self._is_open:
             try:
                 return build_topology(self.topology, self.machines, seed=self.seed, rounds=self.rounds)
             except ValueError as error:
@@ -242,7 +234,7 @@ class Settings:
     def describe(self) -> list[str]:
         """Return one line for each setting that must be the same on all workers, except for the topology."""
         may_differ = "topology|timeout|min_workers|max_mbit|site_weight|site_per_worker|group_devices|_attributes"
-        if self.mode.is_open:  # each machine publishes this with the description of its data
+        if self._is_open:  # each machine publishes this with the description of its data
             may_differ += "|data"
         names = [field.name for field in fields(self) if not re.search(may_differ, field.name)]
         values = vars(self) | {"pace": self.pace or "equal"}

@@ -110,7 +110,7 @@ class WorkerStrategy(DDPStrategy):
     @property
     def is_open(self) -> bool:
         """Whether other workers can join this run, which is so if `decgan run` started it."""
-        return self.settings.mode.is_open
+        return self.settings.plan.may_join
 
     @property
     def is_outside(self) -> bool:
@@ -131,7 +131,7 @@ class WorkerStrategy(DDPStrategy):
         if self._peers is None:
             return False
         has_compared = self.run.reported_length is not None
-        will_compare = not has_compared and self.settings.data is None and not self.settings.mode.has_rounds
+        will_compare = not has_compared and self.settings.data is None and self.settings.plan.may_have_sites
         return self.run.sites.may_differ or (will_compare and self.run.sites.is_on_several_machines)
 
     @property
@@ -224,7 +224,7 @@ class WorkerStrategy(DDPStrategy):
         is_solo = self._peers is not None and self._peers.world.is_solo
         if (self.is_outside or is_solo) and not self.trainer.training:
             return {"num_replicas": 1, "rank": 0}
-        if self._peers is None or self.settings.mode.has_rounds:
+        if self._peers is None or not self.settings.plan.may_have_sites:
             return {"num_replicas": self.world_size, "rank": self.global_rank}
         if not self.trainer.training:  # each site validates on its own data
             rank_in_site, site_size = self.run.sites.place

@@ -53,5 +53,5 @@ class Fit:
             self.data_order.restore_after_hooks()
             self.draws.resume(migration.draws_of(shard["data_order"]))
             self.data_order.continue_from_current_states()
-        elif self.engine.steps and self.engine.settings.mode.has_rounds:
+        elif self.engine.steps and self.engine.plan.has_shards:
             self.draws.seed("resumed", self.engine.steps)  # or the run would repeat the noise of its first steps

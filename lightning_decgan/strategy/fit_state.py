@@ -265,7 +265,7 @@ class Run:
                 engine.update_members()
             else:
                 self.peers.collectives.check_losses()
-        if world.workers != workers_before or self.settings.mode.is_open or engine:
+        if world.workers != workers_before or self.settings.plan.may_join or engine:
             self.tell_rank()
         if engine and self.is_training and not world.is_outside:
             self.on_members()
@@ -291,12 +291,12 @@ class Run:
         """
         sites = self.sites
         if self.reported_length is None:
-            is_compared = self.settings.data is None and (self.settings.mode.is_open or sites.is_on_several_machines)
+            is_compared = self.settings.data is None and (self.settings.plan.may_join or sites.is_on_several_machines)
             data = own_data.describe(loader, is_compared)
             sites.publish(data)
             published = sites.wait_for_all()
             self.reported_length = data.batches
-            if self.settings.mode.has_rounds:  # otherwise the engine logs this, as workers come and go
+            if not self.settings.plan.may_have_sites:  # otherwise the engine logs this, as workers come and go
                 sites.log_changes()
             elif sites.are_several:
                 self.reported_length = own_data.common_length(sites, published, self.is_outside, self.worker)

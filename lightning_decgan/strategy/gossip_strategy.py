@@ -402,8 +402,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         # The group decides who gossips with whom, so it is formed before the gossip is resumed.
         if self.settings.needs_groups:
             run.until_return.enter_context(sync_batchnorm.synchronized(self.module, fit.engine))
-        fit.engine.form_group()
-        fit.engine.replicas.scaler = getattr(self.precision_plugin, "scaler", None)
+        fit.engine.form_group(getattr(self.precision_plugin, "scaler", None))
         fit.resume_gossip(shard, trainer)
         self.epoch_lengths.fit_schedules()
 
@@ -413,8 +412,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             draws.note_late_join()
             real_features.note_late_start(internals.all_layers(trainer))
         if self.settings.may_declare_pace and not run.traits.needs_every_step:
-            fit.engine.policy = fit.engine.policy._replace(may_skip=True)
-        fit.engine.begin(is_resumed=shard is not None)
+            fit.engine.allow_skipping()
+        fit.engine.begin(is_resumed=shard is not None, may_end_apart=internals.takes_batches_itself(trainer))
         fit.loop.begin_training()  # A join has set the epoch that this enters.
         self.scored_sites.begin_training()
 
@@ -582,8 +581,6 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.setup_precision_plugin()
         _optimizers_to_device(self.optimizers, self.root_device)
         start.check_optimizers(self.optimizers)
-        if self.world_size > 1 or self.is_open:
-            start.warn_of_frozen_parameters(self.optimizers)
 
     def _build_fit(self, draws: RandomNumbers, resumed_attributes: Collection[str]) -> Fit:
         run = self.run

@@ -84,7 +84,8 @@ def _profile(strategy: Parts, _: Any) -> Callable[..., Any] | None:
     run = strategy.run
     # In rounds only a checkpoint needs to know who reads an epoch's length, and an epoch's first step shows that.
     is_first_step = batches_done(run.trainer) <= run.trainer.accumulate_grad_batches
-    return None if run.settings.mode.has_rounds and not is_first_step else partial(run.accesses.profile, run.trainer)
+    is_watched = run.settings.plan.may_miss_batches or is_first_step
+    return partial(run.accesses.profile, run.trainer) if is_watched else None
 
 
 def install(trainer: Any) -> None:

@@ -37,7 +37,6 @@ from lightning_decgan.engine.driver import LoopDriver
 from lightning_decgan.engine.same_start import SameStart, digest_weights, refuse_start
 from lightning_decgan.engine.step_boundary import StepBoundary
 from lightning_decgan.gossip.averaging.edits import fingerprints
-from lightning_decgan.gossip.mode import TORCHRUN_POLICY
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.gossip.settings import Settings
@@ -263,7 +262,7 @@ class _Training:
         self._named: dict[str, Tensor] = {name: each for name, each in modules.named_parameters() if each in trained}
         self._loop = plain_loop.PlainLoop(modules, [], [])  # the engine finds the optimizers when they step
         peers.begin_session()
-        self._driver = LoopDriver(self._loop, peers, settings, start, TORCHRUN_POLICY, trained)
+        self._driver = LoopDriver(self._loop, peers, settings, start, settings.plan.for_torchrun(), trained)
         self.engine = self._driver.engine
         peers.collectives.before, peers.collectives.after = self._shared_steps, self._align_steps
         self._driver.follow_step = self._end_step

@@ -52,7 +52,7 @@ class SiteMetrics:
     @classmethod
     def follow(cls, peers: Peers, settings: Settings) -> None:
         """Take charge of all metrics of this process, unless the run cannot have sites."""
-        cls.current = None if settings.mode.has_rounds else cls(peers, settings)
+        cls.current = cls(peers, settings) if settings.plan.may_have_sites else None
         if cls.current and (settings.data == "own" or "torchmetrics" in sys.modules):  # the import takes seconds
             _patch_torchmetrics()
 

@@ -116,7 +116,7 @@ class Grouping:
             "the topology is named": not (isinstance(settings.topology, str) and settings.topology == DEFAULT_TOPOLOGY),
             "overlap is False": not settings.overlap,
             "their data differs": settings.site_per_worker or settings.is_partitioned,
-            "they have no GPUs": settings.mode.is_open and self._device.type != "cuda",
+            "they have no GPUs": settings.plan.may_join and self._device.type != "cuda",
         }
         return next((text for text, holds in objections.items() if holds), "")
 
@@ -137,7 +137,8 @@ class Grouping:
         key = ""
         if may_group and self._may_have_company:
             folder = folder_of_user().stat()  # containers may share their network, and not this folder
-            samples = 0 if self._settings.mode.has_rounds else data_of(row).samples  # other data makes another site
+            # Other data makes another site.
+            samples = data_of(row).samples if self._settings.plan.may_have_sites else 0
             key = digest_lines([kind, f"{folder.st_dev} {folder.st_ino} {samples} {self._is_joining}"])
         local_rank = int(os.environ.get("LOCAL_RANK", "0"))
         return GroupOffer(local_rank, digest_lines([row.endpoint.machine, node]), key, digest_lines([identity]))
@@ -157,7 +158,7 @@ class Grouping:
         """Wait until it is known which workers form this one's group, and return their offers by their names."""
         mesh, name, deadline = self._mesh, self._mesh.members.own.name, time.perf_counter() + _JOINING_SECONDS
         settings = self._settings
-        needs_nodes = settings.group_devices is None and not (settings.mode.is_open or settings.needs_groups)
+        needs_nodes = settings.group_devices is None and not (settings.plan.may_join or settings.needs_groups)
 
         def missing() -> list[int]:
             """Return the workers that begin with this one, and whose offers it needs."""

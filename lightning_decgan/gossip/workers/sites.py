@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from torch.nn import Module
 
 from lightning_decgan.gossip.model import consistency
+from lightning_decgan.gossip.plan import Plan
 from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.sharing.declarations import Declarations, Declared
 from lightning_decgan.gossip.sharing.policy import Limit, SharingPolicy
@@ -159,7 +160,7 @@ class Sites:
 
     @property
     def _needs_proof(self) -> bool:
-        return self._settings.data == "own" and self._settings.mode.is_open
+        return self._settings.data == "own" and self._settings.plan.may_join
 
     def is_of_this_machine(self, row: Row) -> bool:
         """Whether the command that has started this worker has started that one, whatever it says of itself."""
@@ -189,7 +190,7 @@ class Sites:
         """Return the lines by which workers compare a model, without the buffers that may stay at a site."""
         sharing = self.sharing(module)
         # A site may join at any time, and it must find the same lines.
-        may_have_sites = self._settings.mode.is_open or self._settings.data == "own"
+        may_have_sites = self._settings.plan.may_join or self._settings.data == "own"
         left_out = [
             name
             for name, buffer in module.named_buffers()
@@ -231,7 +232,7 @@ class Sites:
     @property
     def _common_setting(self) -> str | None:
         """The setting `data` if all workers must have the same. Under `decgan run` each publishes its own."""
-        return None if self._settings.mode.is_open else self._settings.data
+        return None if self._settings.plan.may_join else self._settings.data
 
     def rows_by_worker(self) -> dict[int, Row]:
         """Return the latest membership rows of the workers that the program sees."""
@@ -248,12 +249,12 @@ class Sites:
     @property
     def are_several(self) -> bool:
         """Whether the workers that the program sees train as several sites. With common rounds they never do."""
-        return not self._settings.mode.has_rounds and len(self.among(self._world.workers)) > 1
+        return self._settings.plan.may_have_sites and len(self.among(self._world.workers)) > 1
 
     @property
     def has_own_data(self) -> bool:
         """Whether this worker or another has said `data="own"`, counting workers that are still joining."""
-        if self._settings.data == "own" or not self._settings.mode.is_open:
+        if self._settings.data == "own" or not self._settings.plan.may_join:
             return self._settings.data == "own"
         with self._mesh.changed:
             return any(data_of(row).setting == "own" for row in self._mesh.members.living)
@@ -265,7 +266,7 @@ class Sites:
             return Limit.OWN_DATA
         if self._settings.data == "shared":
             return Limit.NONE
-        has_several_nodes = self._settings.machines > 1 and not self._settings.mode.is_open
+        has_several_nodes = self._settings.machines > 1 and not self._settings.plan.may_join
         return Limit.LIKE_DDP if has_several_nodes or len({*map(_machine, self._living())}) > 1 else Limit.NONE
 
     @property
@@ -278,7 +279,7 @@ class Sites:
         """Whether the workers' data differs or cannot be compared, counting workers that are still joining."""
         if self.has_own_data:
             return True
-        if self._settings.mode.has_rounds or self._settings.data == "shared":
+        if not self._settings.plan.may_have_sites or self._settings.data == "shared":
             return False
         rows = self._living()
         return len(find_sites(rows)) > 1 or _cannot_compare(rows)
@@ -288,9 +289,9 @@ class Sites:
             return [self._mesh.members.own, *self._mesh.members.living]
 
     @property
-    def has_rounds(self) -> bool:
-        """Whether the run has common rounds. Its workers then count as one site, as under DDP."""
-        return self._settings.mode.has_rounds
+    def plan(self) -> Plan:
+        """The plan of the run."""
+        return self._settings.plan
 
     @property
     def is_first_of_machine(self) -> bool:
@@ -329,7 +330,7 @@ class Sites:
         is_guessed = all(data.setting is None and data.session >= 0 for data in published)
         if is_guessed and len({*map(_machine, own_site)}) > 1:
             if _cannot_compare(own_site):
-                if not self.has_rounds:
+                if self.plan.may_have_sites:
                     texts.append(
                         "the machines' data cannot be compared, so all count as having the same. If each machine has"
                         " data of its own, say --data own (data='own'), so that their gradients are corrected"
@@ -353,7 +354,7 @@ class Sites:
             self.log_changes()
 
     def _explain_one_site(self, workers: int) -> str:
-        text = "data='own' is set, but the run has only one site" + " at present" * self._settings.mode.is_open
+        text = "data='own' is set, but the run has only one site" + " at present" * self._settings.plan.may_join
         if workers == 1:
             return text
         uncorrected = "" if self._settings.corrects(has_sites=False) else ", so no gradients are corrected"
@@ -367,12 +368,12 @@ class Sites:
             facts = []
             if site.samples:
                 facts.append(f" has {site.samples:,} samples")
-            if not self._settings.mode.has_rounds:
+            if self._settings.plan.may_have_sites:
                 facts.append(f" counts {site.share:.0%}")
             return rows[site.workers[0]].label + " and".join(facts)
 
         listing = ", ".join(map(describe, sites))
-        if self._settings.mode.has_rounds:
+        if not self._settings.plan.may_have_sites:
             return (
                 f"the workers have different data ({listing}). As under DDP, each trains on one part in {len(rows)} of"
                 " its own in an epoch. To go through all of it, say DecentralizedGossipStrategy(data='own')"

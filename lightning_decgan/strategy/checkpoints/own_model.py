@@ -37,7 +37,7 @@ class OwnModel:
 
     def __init__(self, run: Run, checkpoints: Checkpoints) -> None:
         self._run, self._checkpoints = run, checkpoints
-        self._launcher, self._is_needed = run.launcher, run.settings.mode.is_open
+        self._launcher, self._is_needed = run.launcher, run.settings.plan.may_join
         self.path: str | None = None
         self._has_trained = False
         self._before_validation: dict[Tensor, Tensor] = {}

@@ -63,7 +63,7 @@ class Checkpoints:
     @property
     def elsewhere(self) -> str | None:
         """The last checkpoint as MACHINE:FILE, in a run that others can join, where another worker may write it."""
-        return ":".join(self.written) if self.written and self._run.settings.mode.is_open else None
+        return ":".join(self.written) if self.written and self._run.settings.plan.may_join else None
 
     def save(self, original: Callable[..., None], filepath: str | Path, *args: Any, **kwargs: Any) -> None:
         """Replace `Trainer.save_checkpoint`: meet the others, and call the original while the model holds the mean.
@@ -196,7 +196,7 @@ class Checkpoints:
 
             if self._let_one_write(file, shards[0]["worker"] if shards else run.peers.world.workers[0], write_file):
                 self._note_on_disk(checkpoint, file)
-            if run.settings.mode.is_open and is_after_fit:  # the script saves its final model
+            if run.settings.plan.may_join and is_after_fit:  # the script saves its final model
                 internals.wait_until_written(self._plugin)
                 save_on_each_machine(run.peers, file, self._step, write, self._plugin)
                 own_files.remember(file)
@@ -205,7 +205,7 @@ class Checkpoints:
             self._finish_own_file(checkpoint, file, names)
         elif run.is_first_of_machine:
             self._tasks.add(partial(stored.flush, file, names, with_file=True))
-        if together.has_mean and not record.is_here and run.settings.mode.is_open:
+        if together.has_mean and not record.is_here and run.settings.plan.may_join:
             record.see_weights(checkpoint)
         self._remove_shards(file, outdated)
 
@@ -247,7 +247,7 @@ class Checkpoints:
         """Record a file that this worker has written, and bring it to the disk in the background."""
         record = self.catalog[file]
         record.is_here = True
-        if self._run.settings.mode.is_open:
+        if self._run.settings.plan.may_join:
             record.see_weights(checkpoint)
         # This is queued first: nothing older may be removed before the file is written.
         self._tasks.add(partial(internals.wait_until_written, self._plugin))
@@ -288,7 +288,7 @@ class Checkpoints:
             The manifest's entries for all workers, and a function that makes the manifest, or None without shards.
         """
         run, engine = self._run, self._run.engine
-        if engine is None or "optimizer_states" not in checkpoint or not engine.settings.mode.has_rounds:
+        if engine is None or "optimizer_states" not in checkpoint or not engine.settings.plan.has_shards:
             return [], None
         if run.trainer.world_size == 1:  # a single worker's shard goes into the manifest instead of a file of its own
             only_shard = make_shard(run, self._evaluations, checkpoint, together.average)
@@ -336,7 +336,7 @@ class Checkpoints:
         The workers also learn which checkpoints the first worker has removed, and remove the shards on their machines.
         """
         run = self._run
-        has_shards = run.settings.mode.has_rounds  # a run with sites has none
+        has_shards = run.settings.plan.has_shards  # a run with sites has none
         reports = run.gather_values([run.worker, news, [*self._removed] if has_shards else []], "save_checkpoint")
         self._removed.clear()
         if has_shards and run.is_first_of_machine:

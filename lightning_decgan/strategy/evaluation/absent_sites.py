@@ -31,7 +31,7 @@ class AbsentSites:
     def shares(self) -> dict[int, float]:
         """Return the share of each absent site, by a number that stays the same."""
         run = self._run
-        if not run.is_training or run.settings.mode.has_rounds:
+        if not run.is_training or not run.settings.plan.may_have_sites:
             return {}
         mesh = run.peers.mesh
         with mesh.changed:
@@ -47,7 +47,7 @@ class AbsentSites:
         """Record the sites of these workers, and return the numbers of all others."""
         run, rows = self._run, self._run.sites.rows_by_worker()
         sites = [site for site in run.sites.among(workers) if rows.keys() >= {*site.workers}]
-        present = [mark_of(site, rows, run.settings.mode.is_open) for site in sites]
+        present = [mark_of(site, rows, run.settings.plan.may_join) for site in sites]
         numbers = pair_up(self._marks, present)
         absent = {*range(len(self._marks))} - {*numbers.values()}
         for index, (site, mark) in enumerate(zip(sites, present, strict=True)):

@@ -70,7 +70,7 @@ class Means:
     def vote(self, is_required: bool) -> Vote:
         """Return this worker's vote. The cost is judged once per batch, so a validation and its checkpoints agree."""
         run, engine = self._run, self._run.engine
-        if engine is None or is_required or run.stage is not Stage.TRAINING or run.settings.mode.has_rounds:
+        if engine is None or is_required or run.stage is not Stage.TRAINING or not run.settings.plan.votes_on_means:
             return Vote()
         voted_batch, voted_at, is_cheap = self._last
         now, seconds = self._now(), engine.roster.average_seconds(engine.gossiper.vector.size_bytes)
@@ -91,6 +91,6 @@ class Means:
         is_last = run.peers.world.is_after_training or (
             run.stage is Stage.TRAINING and internals.is_ending(run.trainer)
         )
-        # With rounds a checkpoint also holds each worker's own weights.
-        with changed(engine.consensus, is_for_good=is_last and is_evaluated and not run.settings.mode.has_rounds):
+        # Shards hold each worker's own weights.
+        with changed(engine.consensus, is_for_good=is_last and is_evaluated and not run.settings.plan.has_shards):
             engine.take_average()

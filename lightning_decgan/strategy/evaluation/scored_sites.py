@@ -83,7 +83,7 @@ def present_sites(strategy: Any) -> Marks:
         return [[*_UNKNOWN]]
     run: Run = strategy.run
     rows = run.sites.rows_by_worker()
-    sites, is_open = run.sites.among(rows), run.settings.mode.is_open
+    sites, is_open = run.sites.among(rows), run.settings.plan.may_join
     if len(sites) == 1 and not is_open:  # nobody can join, so this site is one that was there before
         return [[*_UNKNOWN]]
     return [[*mark_of(site, rows, is_open)] for site in sites]
@@ -133,7 +133,7 @@ def compare_sites(strategy: Any, earlier: Marks | None) -> tuple[Change, Marks]:
 
 def _may_have_sites(strategy: Any) -> bool:
     run = getattr(strategy, "run", None)
-    return isinstance(run, Run) and run.connection is not None and not run.settings.mode.has_rounds
+    return isinstance(run, Run) and run.connection is not None and run.settings.plan.may_have_sites
 
 
 def _change(earlier: Marks, present: Marks) -> Change:
@@ -239,7 +239,7 @@ class ScoredSites:
 
     def _say(self, *sentences: str) -> None:
         run = self._run
-        if run.is_first_of_command if run.settings.mode.is_open else run.is_first_of_machine:
+        if run.is_first_of_command if run.settings.plan.may_join else run.is_first_of_machine:
             _log.warning("%s", ". ".join(sentences))
 
     @property

@@ -73,9 +73,9 @@ class Evaluations:
         """Start the timer for means, and warn if checkpoints will not hold the model that is scored."""
         run = self._run
         self.means.begin_training()
-        if self.setting == "consensus" and not run.settings.mode.has_rounds and run.engine is not None:
+        if self.setting == "consensus" and run.settings.plan.votes_on_means and run.engine is not None:
             run.engine.recorder.advice_on_means = _FEWER_MEANS
-        may_have_others = run.settings.mode.is_open or len(run.peers.world.workers) > 1
+        may_have_others = run.settings.plan.may_join or len(run.peers.world.workers) > 1
         savers = internals.savers_by_score(run.trainer)
         if self.model == "local" and savers and may_have_others and run.peers.world.is_first:
             _log.warning(
@@ -118,7 +118,7 @@ class Evaluations:
         self._run.draws.save()  # a validation does not change what the training draws
         if self.is_fast and internals.files_by_score(self._run.trainer):
             self.means.require()
-        if self._run.settings.mode.has_rounds:
+        if self._run.settings.plan.in_rounds:
             # An exchange from an earlier step may still be in flight. Apply it now, before hooks swap in other weights.
             self._run.engine.settle()
         self._follow_ranks()
@@ -207,7 +207,7 @@ class Evaluations:
         run, engine = self._run, self._run.engine
         if engine is None or engine.peers.collectives.is_alone:
             return
-        if self.model == "local" and engine.settings.mode.has_rounds and engine.gossiper.may_be_late:
+        if self.model == "local" and engine.settings.plan.in_rounds and engine.gossiper.may_be_late:
             engine.settle()
             run.gather_values(None, "barrier")  # after the barrier, all workers continue with the same exchange
         elif self.model == "consensus" and not engine.consensus.is_applied:
@@ -219,7 +219,7 @@ class Evaluations:
         """Create the validation loaders for the current workers; return whether outdated ones were replaced."""
         trainer, world = self._run.trainer, self._run.peers.world
         is_outdated = self._validates_as not in (None, self._place)
-        if not is_outdated and self._run.settings.mode.has_rounds:
+        if not is_outdated and not self._run.settings.plan.may_miss_batches:
             return False
         loop = internals.validation_loop(trainer)
         # The other workers may not be creating loaders at this point, so collectives must stay local.

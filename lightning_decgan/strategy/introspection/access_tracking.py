@@ -23,8 +23,8 @@ class AccessTracker:
     Attributes:
         hook: the name of the user's hook that runs now, or "".
         length_read_in: the hook that has read the length of an epoch, or the number of training steps; or "".
-        rank_read_in: the hook that has read a global, local or node rank. A reader may clear it.
-        first_only_in: the hook that has called something that Lightning runs only on rank 0. A reader may clear it.
+        rank_read_in: the hook that has read a global, local or node rank.
+        first_only_in: the hook that has called something that Lightning runs only on rank 0.
         watches_ranks: whether reads of a rank are recorded now.
     """
 
@@ -61,6 +61,15 @@ class AccessTracker:
     def ignored(self) -> AbstractContextManager[None]:
         """Return a context for the strategy's own work within a hook, whose reads do not count."""
         return changed(self, hook="")
+
+    def begin_batch(self, watches_ranks: bool) -> None:
+        """Forget the last batch's reads of a rank. A compiled step is compiled again if `watches_ranks` changes."""
+        self.watches_ranks = watches_ranks
+        self.rank_read_in = self.first_only_in = ""
+
+    def end_batch(self) -> None:
+        """Stop recording reads of a rank."""
+        self.watches_ranks = False
 
     def note_length(self, where: str = "") -> None:
         """Record that a length was read, by default in the hook that runs now."""

@@ -77,7 +77,7 @@ class TrainerAdapter:
         self._unregistered = UnregisteredNetworks(self._run.module, self.attributes)
         if not self._run.is_outside:
             self._unregistered.compare_at_start(self._run.peers)
-        if self._run.settings.mode.is_open:
+        if self._run.settings.plan.may_join:
             self.state_transfer = StateTransfer(self.attributes, self._resumed)
 
     @contextmanager

@@ -85,7 +85,7 @@ class Batches:
 
     def _has_all_data_ended(self, batch: int) -> bool:
         """Whether no worker has `batch`, as when a stream states the length of all its shards together."""
-        if self._loaders.samplers or self._engine.policy.may_skip:
+        if self._loaders.samplers or self._engine.plan.may_skip:
             return False
         has_ended = self._loaders.is_overstated
         self._data_ends.note(self._trainer.current_epoch, batch - 1, is_last=has_ended)
@@ -131,7 +131,7 @@ class Batches:
 
     def end_step(self) -> None:
         """Give those workers the batch's record, before a `ModelCheckpoint` waits for them."""
-        if self._may_be_left and not self._engine.policy.pairs_by_moment:  # otherwise no collective waits for them
+        if self._may_be_left and not self._engine.plan.may_miss_batches:  # otherwise no collective waits for them
             self._engine.clock.publish(self._adapter.batch_record())
             if self._early_ends.is_near:
                 self._engine.clock.flush()
@@ -155,7 +155,7 @@ class Batches:
         """Keep up with the other workers through a batch that only they train, and raise `NotTrained`."""
         trainer, engine = self._trainer, self._engine
         position = trainer.current_epoch, batch
-        is_awaited = not engine.policy.pairs_by_moment  # whether the others need this worker's swaps and collectives
+        is_awaited = not engine.plan.may_miss_batches  # whether the others need this worker's swaps and collectives
         if self._step_counts is not None:
             self._step_counts.note(position, 0)
         is_step = not self._run.module.automatic_optimization or batch % trainer.accumulate_grad_batches == 0

@@ -131,7 +131,7 @@ class Epochs:
         self._trainer = run.trainer
         self._mesh, self._world = engine.peers.mesh, engine.peers.world
         self.plan = Plan()
-        self._in_rounds = run.settings.mode.has_rounds
+        self._in_rounds = run.settings.plan.in_rounds
         self._reason = ""  # why, by this worker's observations, epochs must have a fixed length
         self.batches_trained = 0
         self._group, self._promises = engine.group, Promises(engine)
@@ -227,7 +227,7 @@ class Epochs:
     def workers_with_samples(self, batches: int) -> list[int]:
         """If this worker's group has used up its shares, return the workers that have samples for the next batch."""
         has_share = self.plan.is_exact and self._mesh.worker in self.plan.shares
-        if not has_share or self._has_rest or not self._engine.policy.may_skip:
+        if not has_share or self._has_rest or not self._engine.plan.may_skip:
             return []
         return [worker for worker in self._world.present() if self.plan.last_batches.get(worker, 0) > batches]
 

@@ -201,7 +201,7 @@ class Loaders:
             planned: the length of the epoch.
         """
         has_rest = not self.samplers and not internals.fetcher(self._trainer).done and trained < self.length
-        goes_on = has_rest and (self._engine.policy.may_skip or planned < self.length)
+        goes_on = has_rest and (self._engine.plan.may_skip or planned < self.length)
         self._run.data_order.end_epoch(goes_on)
         if not goes_on:
             self._position = StreamPosition()
@@ -253,7 +253,7 @@ class Loaders:
     def _compare_first_batches(self, batch: Any) -> None:
         """Warn if another worker began with the same batch: then the data is not split, or is split by an old rank."""
         mesh = self._engine.peers.mesh
-        if self.samplers or self._fetched > _COMPARED_BATCHES or not self._engine.policy.pairs_by_moment:
+        if self.samplers or self._fetched > _COMPARED_BATCHES or not self._engine.plan.may_miss_batches:
             return
         if self._run.sites.is_private:
             return

@@ -67,7 +67,7 @@ class Loop:
         self._trainer, self._world = run.trainer, engine.peers.world
         self._logs, self._evaluations, self._checkpoints = logs, evaluations, checkpoints
         self._progress = self._trainer.fit_loop.epoch_loop.batch_progress
-        self._may_miss_batches = engine.policy.pairs_by_moment
+        self._may_miss_batches = engine.plan.may_miss_batches
         self._stop = Stop(engine.peers)
         self._is_stop_agreed = False
         self._time_limits = TimeLimits(self._trainer)
@@ -127,7 +127,7 @@ class Loop:
     @property
     def _seeds_hooks(self) -> bool:
         """Whether the hooks between epochs get their own seed, because some workers may have missed batches."""
-        return self._newcomers.have_come or self._engine.policy.may_skip
+        return self._newcomers.have_come or self._engine.plan.may_skip
 
     @property
     def _seeds_each_batch(self) -> bool:
@@ -143,9 +143,8 @@ class Loop:
             self._loaders.check_late_start()
         else:
             self._epochs.resume(self._checkpoints.loader.rest_of_epoch)
-        if run.is_split_in_setup and run.settings.mode.is_open:  # no worker can join, so never pause
+        if run.is_split_in_setup and run.settings.plan.may_join:  # no worker can join, so never pause
             run.until_return.enter_context(changed(run.settings, min_workers=1))
-        self._engine.gossiper.may_be_late |= internals.takes_batches_itself(self._trainer)
         self._time_limits.begin_timing()
         self._evaluations.begin_training()
         if not getattr(run.module, "_draws_own_latents", False):
@@ -212,7 +211,7 @@ class Loop:
             return
         finally:
             self._draws.restore(keeps_new_seed=True)
-            run.accesses.watches_ranks = False
+            run.accesses.end_batch()
 
         # End it. The stop comes first, so that a worker that skips to this batch knows of it.
         self._epochs.count_batch()
@@ -347,7 +346,7 @@ class Loop:
         self._run.update_members()
         if self._notices.is_due_each_epoch:
             self.edits.open()
-        if self._engine.policy.may_skip:
+        if self._engine.plan.may_skip:
             self._engine.broadcasts.drop_older(self._engine.steps)
         with self._evaluations.ending_epoch():
             self._logs.end_epoch()

@@ -85,8 +85,7 @@ class Pace:
         """End a batch that this worker has trained, and publish its record."""
         is_urgent = self._trainer.is_last_batch or internals.is_ending(self._trainer)
         record = self._rates.after_batch(self._skipping.end_batch())
-        self._engine.end_batch(samples, record, is_urgent)
-        self._engine.roster.may_skip &= self._skipping.is_possible
+        self._engine.end_batch(samples, record, is_urgent, may_skip=self._skipping.is_possible)
         if not record.is_within_step:
             self._newcomers.check_after_step()
 
@@ -121,7 +120,7 @@ class Pace:
         """
         is_settled = not self._world.is_outside and not self._newcomers.is_waiting
         records = self._engine.clock.furthest, self._engine.clock.end
-        return self._run.settings.mode.is_open and is_settled and any(map(self._epochs.contradicts, records))
+        return self._run.settings.plan.may_join and is_settled and any(map(self._epochs.contradicts, records))
 
     def _wait_for_others(self, was_furthest: bool) -> bool:
         """Wait if this worker may not begin the next batch yet; return whether it must check the records again."""

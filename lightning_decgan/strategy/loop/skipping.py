@@ -55,7 +55,7 @@ class Skipping:
     def choose(self) -> list[BatchRecord]:
         """Return the records of the batches that this worker should skip next; empty if it should not skip."""
         engine, (_, batches) = self._engine, self._position
-        if not engine.policy.may_skip:
+        if not engine.plan.may_skip:
             return []
         is_idle = bool(self._epochs.workers_with_samples(batches))  # this worker has no samples left, but others have
         records = engine.choose_skipped(lambda: self._choose(is_idle))
@@ -125,7 +125,7 @@ class Skipping:
     def begin_batch(self) -> None:
         """Record the state before a batch that this worker is about to train."""
         engine, accesses = self._engine, self._run.accesses
-        if not (engine.policy.may_skip and (engine.roster.has_slower or self._epochs.has_unequal_shares)):
+        if not (engine.plan.may_skip and (engine.roster.has_slower or self._epochs.has_unequal_shares)):
             self._changes = None
         elif self._changes is None or self._has_run_hooks:  # every worker runs the hooks, so their changes do no harm
             self._changes = self._changes or StepChanges(self._adapter.attributes)
@@ -133,8 +133,7 @@ class Skipping:
         self._has_run_hooks = self._has_just_skipped = False
         self._step_before = self._trainer.global_step
         engine.optimizers.stepped.clear()
-        accesses.watches_ranks = engine.policy.may_skip  # a compiled step is compiled again whenever this changes
-        accesses.rank_read_in = accesses.first_only_in = ""
+        accesses.begin_batch(watches_ranks=engine.plan.may_skip)
         if self._changes is not None:
             self._savers_before = self._adapter.savers()
 

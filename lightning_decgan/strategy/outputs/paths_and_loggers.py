@@ -84,7 +84,7 @@ class Files:
         node = self._run.trainer.node_rank
         reports = self._run.gather_values([node, self._between_machines(own)])
         _, first = reports[0]
-        if self._run.settings.mode.has_rounds:
+        if not self._run.settings.plan.may_have_sites:
             self._project = _common_project(first, next(its for its_node, its in reports if its_node == node))
         if self._run.settings.data == "own":
             first = self._run.sites.from_first_of_machine("the folders of logs", own)

@@ -27,7 +27,7 @@ def wrap_signal_handlers(run: Run) -> None:
     if threading.current_thread() is not threading.main_thread():  # no other thread may set signal handlers
         return
     world = run.peers.world
-    leaving = Leaving(run) if run.settings.mode.is_open else None
+    leaving = Leaving(run) if run.settings.plan.may_join else None
 
     def note_sigterm(handler: Callable[..., None], number: int, frame: FrameType | None) -> None:
         if not (leaving and leaving.is_asked):  # `Leaving` repeats the signal

@@ -57,7 +57,7 @@ class Requeue:
         run, journal = self._run, self._run.launcher.journal
         local_rank = os.environ.get("LOCAL_RANK", "0")
         with ExitStack() as stack:
-            if self._is_lightnings and run.settings.mode.has_rounds and run.stage is not None:
+            if self._is_lightnings and not run.settings.plan.may_miss_batches and run.stage is not None:
                 self._agreement = Stop(run.peers, "requeue")
                 stack.callback(self._agreement.close)
             run.peers.mesh.tell(job=self._job)
@@ -125,7 +125,7 @@ class Requeue:
     def _is_first_of_job(self) -> bool:
         """Whether this is the oldest worker of its SLURM job. A run of `decgan run` may consist of several jobs."""
         mesh = self._run.peers.mesh
-        if not self._run.settings.mode.is_open:
+        if not self._run.settings.plan.may_join:
             return self._run.peers.world.workers[0] == mesh.worker
         older = mesh.statuses([worker for worker in mesh.view.workers if worker < mesh.worker])
         return all(status.get("job") != self._job for status in older.values())

@@ -18,10 +18,8 @@ from lightning_decgan.compat.lightning_api import (
     TorchElasticEnvironment,
     rank_zero_warn,
 )
-from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.peers.transport.place import Place
 
-_LARGE_BYTES = 1 << 20  # the user is warned if the optimizers hold more bytes of frozen parameters
 _workers = 0  # the number of workers with which this process began
 
 
@@ -78,16 +76,6 @@ def check_optimizers(optimizers: Sequence[Optimizer]) -> None:
         raise ValueError(
             "ZeroRedundancyOptimizer would train each parameter on the data of one worker only: use the optimizer"
             " that it wraps"
-        )
-
-
-def warn_of_frozen_parameters(optimizers: Sequence[Optimizer]) -> None:
-    """Warn if the optimizers hold many frozen parameters, because workers exchange them like all others."""
-    size = sum(parameter.nbytes for parameter in {*held(optimizers)} if not parameter.requires_grad)
-    if size > _LARGE_BYTES:
-        rank_zero_warn(
-            f"the optimizers hold {size / 1e6:.1f} MB of frozen parameters. Workers exchange them like all others,"
-            " as they may be trained later; if not, give the optimizers only those that require a gradient"
         )
 
 
