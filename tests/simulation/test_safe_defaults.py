@@ -215,17 +215,23 @@ def on_two_nodes(lab, **arguments):
 
 
 @simulated
-def test_a_machine_that_lacks_the_checkpoint_resumes_from_its_shard_and_is_refused_without(lab):
+def test_a_machine_without_the_newest_checkpoint_resumes_from_its_shard_or_is_refused(lab):
     results_of(lab, on_two_nodes(lab, steps=10))
     assert not Path("machine1/checkpoints/last.ckpt").exists()
+    shutil.copy2("machine0/checkpoints/last.ckpt", "outdated.ckpt")
     workers = on_two_nodes(lab, steps=STEPS, resumes=True)
     assert results_of(lab, workers) == [(7, TRAINED), (8, TRAINED)]
     for shards in [*Path().glob("machine*/checkpoints/.*.workers")]:
         shutil.rmtree(shards)
-    _, second = on_two_nodes(lab, steps=STEPS + 5, resumes=True)
-    lab.finish()
-    assert second.error.code == 2
-    assert second.said("without state that may hold samples: kept")
+    for has_outdated_file in (False, True):
+        if has_outdated_file:
+            os.makedirs("machine1/checkpoints", exist_ok=True)
+            shutil.copy2("outdated.ckpt", "machine1/checkpoints/last.ckpt")
+            os.utime("machine1/checkpoints/last.ckpt", (0, 0))
+        _, second = on_two_nodes(lab, steps=STEPS, resumes=True)
+        lab.finish()
+        assert second.error.code == 2
+        assert second.said("without state that may hold samples: kept")
 
 
 @simulated

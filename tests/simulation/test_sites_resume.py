@@ -97,7 +97,7 @@ def run(lab, program, joins=False):
 @pytest.mark.parametrize(("data", "path"), [("own", "saved/last.ckpt"), (None, "last")])
 @simulated
 def test_each_site_resumes_its_buffers_entries_callbacks_and_data_module(lab, joins, data, path):
-    settings = {"data": data, "own_attributes": [] if data else ["statistics"]}  # undeclared, it would be refused
+    settings = {"data": data, "own_attributes": [] if data else ["statistics"]}  # or DDP would send it
     run(lab, partial(fit, path=None, **settings))
     workers = run(lab, partial(fit, path=path, **settings), joins)
     assert [worker.result for worker in workers] == [[1] * 4, [2] * 4]

@@ -113,10 +113,12 @@ class Loader:
             raise stored.damaged(path)
         lacking = []
         if file != path and is_private:
-            if run.engine is None or (run.is_fitting and os.path.isfile(path)):  # else the state in memory is the best
+            if run.engine is None and not run.sites.has_own_data:
+                has_file = os.path.isfile(own_state.find(path, run))
+                own = own_state.read(path, run, weights_only) if has_file else {}
+                run.read_own_checkpoint, lacking = own.copy, site_filter.lacking_in(checkpoint, own)
+            elif run.engine is None or (run.is_fitting and os.path.isfile(path)):  # else memory has the best state
                 run.read_own_checkpoint = partial(own_state.read, path, run, weights_only)
-            if run.engine is None and not run.sites.has_own_data and not os.path.isfile(own_state.find(path, run)):
-                run.read_own_checkpoint, lacking = dict, site_filter.stayed_in(checkpoint)
             checkpoint = site_filter.from_other(checkpoint, run)
         if file == path and run.settings.data == "own":
             self._catalog.resumed_paths.update(_kept_paths(checkpoint))
@@ -124,9 +126,9 @@ class Loader:
         checkpoint = self._with_own_state(path, checkpoint, read, weights_only, trusted_digests)
         if lacking and self.restored is None:  # a shard has all of a worker's state
             refuse(
-                f"this machine lacks {path}, and another has sent it without state that may hold samples:"
-                f" {', '.join(lacking)}. Copy the file here, as DDP needs it. Or start all machines with"
-                " --shared-attribute NAME to send that state, or with --own-attribute NAME if it may begin afresh"
+                f"this machine lacks the newest {path}, and another has sent it without state that may hold"
+                f" samples: {', '.join(lacking)}. Copy the file here, as DDP needs it. Or start all machines with"
+                " --shared-attribute NAME to send that state, or with --own-attribute NAME if each may keep its own"
             )
         return checkpoint
 

@@ -40,7 +40,7 @@ _OF_THE_TRAINER = (
 )
 _BY_NAME = "callbacks_by_name"  # replaces "callbacks" between sites, as a `state_key` may quote a callback's arguments
 _STAYED = "decgan_stayed"  # lists the undeclared state that a checkpoint has been sent without
-_DATAMODULE = "trainer.datamodule"
+_DATAMODULE, _LOADERS = "trainer.datamodule", "the state of the loaders"
 
 
 def for_others(checkpoint: Mapping[str, Any], run: Run) -> dict[str, Any]:
@@ -55,9 +55,15 @@ def for_others(checkpoint: Mapping[str, Any], run: Run) -> dict[str, Any]:
     return sent
 
 
-def stayed_in(received: Mapping[str, Any]) -> list[str]:
-    """Return the names of the undeclared state that another worker's `for_others` has left out."""
-    return [name or "an entry that on_save_checkpoint adds" for name in received.get(_STAYED, ())]
+def lacking_in(received: Mapping[str, Any], own: Mapping[str, Any]) -> list[str]:
+    """Return the undeclared state that another worker's `for_others` has left out, and that `own` cannot replace.
+
+    This machine's own checkpoint must be of the same step, except for the state of this machine's data.
+    """
+    if own.get("global_step") == received.get("global_step") and own:
+        return []
+    names = (name for name in received.get(_STAYED, ()) if not own or name not in (_DATAMODULE, _LOADERS))
+    return [name or "an entry that on_save_checkpoint adds" for name in names]
 
 
 def leave_out_local_state(checkpoint: dict[str, Any]) -> None:
@@ -163,7 +169,7 @@ def _take_out_data(entries: dict[str, Any], run: Run, sharing: SharingPolicy, st
             sharing.name_in_log(["hparams"])
     if "loops" in entries:
         if any(loop.get("state_dict") for loop in entries["loops"].values()):
-            stayed.add("the state of the loaders")
+            stayed.add(_LOADERS)
         entries["loops"] = {name: {**loop, "state_dict": {}} for name, loop in entries["loops"].items()}
     return sent
 
