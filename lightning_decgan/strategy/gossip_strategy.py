@@ -139,15 +139,14 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         lr_scale: a factor on the learning rates, applied inside the optimizers' steps, so schedules do not see it.
             `"auto"` is √N for Adam and similar optimizers, so that the workers' mean moves as far as under DDP, and 1
             for others. N counts groups, so it is 2 for two machines of eight GPUs. A number applies to all optimizers,
-            and 1 turns scaling off. A list such as `[1, "auto"]` has a factor for each optimizer. `None` means `"auto"`
-            for a program's only optimizer, and its square root for each of several. `DecentralizedGANModule` gets √N
-            for a generator with SOAP, and otherwise 1. `None` also means 1 with `overlap=False`, and for several
-            optimizers on machines with their own data. A resumed run keeps its factors. All but numbers fall if
-            machines have their own data and their weights stay far apart.
-        slow_momentum: whether that factor multiplies only what lasts after the workers' averaging, and not each
-            worker's own noisy step. It takes one more copy of the weights, and harms any adversarial training. `None`
-            turns it on for a program with one optimizer like Adam, unless its gradients pass through an autograd
-            Function, a hook or compiled code, which could reverse them. A number as `lr_scale` turns it off.
+            and 1 turns scaling off. A list such as `[1, "auto"]` has a factor for each optimizer. `None` means the
+            fourth root of N, or less if the gradients have little noise. `DecentralizedGANModule` gets √N for a
+            generator with SOAP, and otherwise 1. `None` also means 1 with `overlap=False`, and for several optimizers
+            on machines with their own data. A resumed run keeps its factors. All but numbers fall if machines have
+            their own data and their weights stay far apart.
+        slow_momentum: `True` declares that the training is not adversarial. An optimizer like Adam then gets the factor
+            √N, which multiplies only what lasts after the workers' averaging, and not each worker's own noisy step. It
+            takes one more copy of the weights. It is off by default, and with a number as `lr_scale`.
         data: `"own"`: each machine has data of its own, which its workers share and which stays there. `"shared"`: all
             machines have the same data, and may send each other any state. `None`: the workers compare their data to
             decide how to shard it, and send only what DDP would, single numbers, and `shared_attributes`. At equal pace
