@@ -107,7 +107,8 @@ class Newcomers:
             return join_state
         own_record = self._engine.joiner.own_record()
         self._engine.clock.drop_lost_progress()
-        furthest = BatchRecord._make(self._group.decide("a look at the run", lambda: self._engine.clock.furthest))
+        clock = self._engine.clock
+        furthest = BatchRecord._make(self._engine.group.decide("a look at the run", lambda: clock.furthest))
         record = furthest if furthest.position > own_record.position else own_record
         if record.is_last:
             record = record._replace(epoch=record.epoch + 1, batch=0, is_last=False)
