@@ -102,7 +102,7 @@ test: $(READY)  ## the quick tests, to run before a commit
 test-all: test test-rest test-fidelity test-old test-old-torch test-environments test-new-hydra  ## every test, as CI runs them
 
 test-rest: $(READY)  ## faults, launchers, commands, programs and stored files; a part of `make test-all`
-	$(PYTEST_PARALLEL) -n 4 $(REST)
+	$(PYTEST_PARALLEL) -n 4 --durations 40 $(REST)
 
 test-fidelity: $(OVERLAYS)/fidelity/.ready  ## what needs torch-fidelity and torchvision; a part of `make test-all`
 	PYTHONPATH=$(CURDIR)/$(OVERLAYS)/fidelity:$(CURDIR) \
