@@ -16,13 +16,9 @@ from lightning_decgan.strategy.data.resume import draw_alike
 
 
 class KeepMemory(Callback):
-    """Keeps freed memory for the next step on the CPU: :func:`~lightning_decgan.malloc.keep_freed_memory`.
+    """Keeps freed memory for the next step on a CPU, which is faster. It needs glibc.
 
-    :class:`~lightning_decgan.gan.DecentralizedGANModule` does so itself; this is for other modules.
-
-    Example:
-        >>> from lightning.pytorch import Trainer
-        >>> trainer = Trainer(accelerator="cpu", callbacks=[KeepMemory()])
+    The process then holds the most memory that it has ever used.
     """
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -34,12 +30,8 @@ class KeepMemory(Callback):
 class OwnRandomNumbers(Callback):
     """Gives each worker random numbers of its own, although the script has called `seed_everything`.
 
-    Otherwise N workers draw the same latents, and so N times the same generated images. Leave it out if chance decides
-    what a step does, such as whether the discriminator trains: the workers would decide differently.
-
-    Example:
-        >>> from lightning.pytorch import Trainer
-        >>> trainer = Trainer(strategy="ddp", accelerator="cpu", devices=2, callbacks=[OwnRandomNumbers()])
+    Otherwise all workers draw the same latents. Leave it out if chance decides what a step does, such as whether the
+    discriminator trains: the workers would decide differently.
     """
 
     own_attributes = ("_before",)

@@ -18,22 +18,14 @@ MODES = {"frechet_distance": "min", "kernel_distance": "min", "inception_score":
 
 
 class BestCheckpoint(ModelCheckpoint):
-    """Keeps the checkpoint whose score is the best so far, as `best.ckpt`.
+    """Keeps the checkpoint with the best score of the Trainer's `FidelityCallback`. Without that, it keeps nothing.
 
-    It watches a score of the Trainer's `FidelityCallback`; without one it keeps nothing, so a run may leave the scores
-    out and this callback in.
-
-    Where sites have data of their own, it compares only scores of the same sites. The first score with a new site
-    replaces the best checkpoint, and scores that lack one of that checkpoint's sites are ignored.
+    Where sites have data of their own, the first score with a new site replaces the best checkpoint. Scores that lack
+    one of that checkpoint's sites are ignored, and `lacks_site` is then true.
 
     Args:
-        dirpath: folder of the checkpoint; default: as for `ModelCheckpoint`.
         score: `"frechet_distance"`, `"kernel_distance"` or `"inception_score"`.
-        filename: without its ending.
-        **settings: more of `ModelCheckpoint`.
-
-    Attributes:
-        lacks_site: whether the last score was ignored because a site was absent.
+        dirpath, filename, **settings: as for `ModelCheckpoint`.
 
     Example:
         >>> best = BestCheckpoint("run/checkpoints")

@@ -17,19 +17,12 @@ MOST_COLUMNS = 20
 class ClassHistogram(Callback):
     """Logs the class histogram of each worker's training images when `fit` starts.
 
-    With `partition="iid"` all workers draw from all images, and each worker's row says how many there are.
-
     Attributes:
         facts: `name`, `partition`, `alpha`, `partition_seed`, `class_names` and `class_histogram_per_worker` (N rows of
             counts) of the data; None before `fit`.
 
     Raises:
-        ValueError: when `fit` starts, if workers with a partition have other labels, or divide them in another way:
-            their shards would overlap.
-
-    Example:
-        >>> from lightning.pytorch import Trainer
-        >>> trainer = Trainer(callbacks=[ClassHistogram()], accelerator="cpu", logger=False)
+        ValueError: if the workers' labels or partitions differ, so that their shards would overlap.
     """
 
     def __init__(self) -> None:

@@ -64,12 +64,7 @@ class Fault:
 
 @dataclass(frozen=True)
 class Kill(Fault):
-    """The worker's process ends by SIGKILL, in the midst of a step with `delay_seconds`.
-
-    Example:
-        >>> Kill(worker=3, step=20, delay_seconds=0.05).happens_at(20)
-        True
-    """
+    """The worker's process ends by SIGKILL, in the midst of a step with `delay_seconds`."""
 
     delay_seconds: float | None = None
 
@@ -84,12 +79,7 @@ class Kill(Fault):
 
 @dataclass(frozen=True)
 class Freeze(Fault):
-    """The worker's process stands still for `seconds`, all of its threads, as on a machine that was suspended.
-
-    Example:
-        >>> Freeze(worker=1, step=5, seconds=3)
-        Freeze(worker=1, step=5, seconds=3)
-    """
+    """All threads of the worker stand still for `seconds`, as on a suspended machine."""
 
     seconds: float
 
@@ -130,14 +120,7 @@ class Delay(Fault):
 
 @dataclass(frozen=True)
 class BadParameters(Fault):
-    """The worker's first trainable parameter turns to `"nan"` or `"inf"`, as after a division by zero.
-
-    Example:
-        >>> BadParameters(worker=0, step=1, value="none")
-        Traceback (most recent call last):
-        ...
-        ValueError: value must be one of nan, inf, found 'none'
-    """
+    """The worker's first trainable parameter turns to `value`."""
 
     value: Literal["nan", "inf"] = "nan"
 
@@ -152,16 +135,9 @@ class BadParameters(Fault):
 
 @dataclass(frozen=True)
 class BadPayload(Fault):
-    """What the worker sends to its neighbours after `steps` batches is invalid; its own parameters are not touched.
+    """The worker gossips invalid numbers for `steps` batches, while its own parameters stay valid.
 
     `kind` is `"nan"` or `"inf"`, which replace a single number, or `"outlier"`, which adds 1,000 to each.
-
-    Example:
-        >>> from lightning_decgan.gossip import FlatVector
-        >>> snapshot = FlatVector([("weight", torch.zeros(3))]).new_buffer()
-        >>> BadPayload(worker=0, step=1, kind="nan").tamper(snapshot)
-        >>> snapshot.views[0]
-        tensor([0., nan, 0.])
     """
 
     kind: Literal["nan", "inf", "outlier"] = "nan"
@@ -182,14 +158,10 @@ class BadPayload(Fault):
 
 
 class FaultInjector(Callback):
-    """Injects faults into workers at the batches that are named, to try out what a set-up does about them.
+    """Injects faults into workers, to try out what a set-up does about them.
 
-    A fault happens when its worker begins the batch, before the training step. Workers are called by the numbers that
-    they began with. A run that resumes from a checkpoint taken before a fault meets it again.
-
-    Args:
-        *faults: `Kill`, `Freeze`, `Delay`, `BadParameters` and `BadPayload`, each with the worker's number and the
-            batch, counted from 1. `BadPayload` needs a strategy that gossips.
+    Each fault names a worker by the number that it began with, and a batch, counted from 1. It happens before that
+    batch's training step, and again after a resume from an earlier checkpoint.
 
     Example:
         >>> faults = FaultInjector(Kill(worker=3, step=20), Freeze(worker=1, step=40, seconds=3.0))

@@ -59,33 +59,24 @@ def has_same_network_as_first_release(features: str | None) -> bool:
 class FidelityCallback(Callback):
     """Logs distances between generated and real images under `fidelity/<features>/...` at every validation.
 
-    The real images are those of the validation batches. For callbacks that watch a score, such as
-    `EarlyStopping(monitor="frechet_distance")`, it goes by its short name as well, which no logger writes; of several
-    such callbacks that is the first one's.
+    The real images are those of the validation batches, and a conditional GAN draws with their labels or inputs. With
+    the module's `mirror=True`, they also count flipped. Callbacks can watch the first FidelityCallback's scores by
+    their short names, as in `EarlyStopping(monitor="frechet_distance")`. `Trainer(num_sanity_val_steps=-1)` also scores
+    the untrained model.
 
-    A conditional GAN draws with the labels of the real images, and a generator with an input with their inputs. For
-    a GAN with `mirror=True` every real image counts twice: as it is, and flipped from left to right.
-
-    Under a decentralized strategy that validates on the consensus, it is the consensus that is scored. Lightning's
-    sanity check scores the untrained model, provided that it sees the whole validation set
-    (`Trainer(num_sanity_val_steps=-1)`).
-
-    Where sites have data of their own, no features leave a worker: each scores its own images, and the mean of these
-    scores is logged, weighted by the numbers of real images.
+    Where sites have data of their own, no features leave a worker. Each scores its own images, and the logged mean is
+    weighted by their numbers.
 
     Args:
-        features: a network `images in [-1, 1] -> (n, num_features)`, such as
-            `lightning_decgan.metrics.train_classifier_features` returns.
+        features: a network `images in [-1, 1] -> (n, num_features)`.
         samples: images generated for a score, over all workers together.
         batch_size: images generated at a time.
-        seed: of the latent points; the same points every time, different ones on every worker.
-        sample: `sample(pl_module, n) -> (n, C, H, W)` with values in [-1, 1]; default: `pl_module.sample(n)`.
-        images: takes the real images, with values in [-1, 1], out of a validation batch; default: a
-            `DecentralizedGANModule`'s `real_images`, for other modules `images_of`.
-        min_real_images: with fewer validation images, images of the DataModule's `train_dataset` fill them up to this
-            number. A few hundred cannot rank good models. The price is that copying those images lowers the score.
-        **fidelity: settings of `Fidelity`, for example `kernel_subset_size`. With `reset_real_features=False` a fit
-            compares with the real images of its first measurement every time, which saves time.
+        seed: of the latents, which are the same every time.
+        sample: as for `SampleGrid`.
+        images: takes the real images out of a batch; default: the module's `real_images`, or else `images_of`.
+        min_real_images: fill the validation images up to this number from the DataModule's `train_dataset`. A few
+            hundred cannot rank good models, but copying the added images then lowers the score.
+        **fidelity: settings of `Fidelity`. `reset_real_features=False` saves time.
 
     Attributes:
         history: one `{"step": batches, "frechet_distance": ..., ...}` a measurement; it survives a resume.

@@ -14,27 +14,17 @@ from lightning_decgan.utils.checks import check_integer
 class GossipMonitor(Callback):
     """Logs how far the workers are apart and what their gossip costs.
 
-    Each `every_n_steps` batches, of worker 0 (no communication):
+    Worker 0 logs these after every `every_n_steps` batches:
 
-    - `gossip/neighbor_distance`: the distance to the models of the neighbours at the last finished swap; with sparse
-      messages or `PowerGossip` only the part of it that was sent,
-    - `gossip/megabytes_sent`: sent by this worker since the run's start (10^6 bytes),
-    - `gossip/wait_ms`: milliseconds that a batch waited for its neighbours, on average since the last time,
-    - `gossip/lr-Adam` and so on: the learning rates that the last steps have used, with all the strategy's factors,
+    - `gossip/neighbor_distance`: the distance to its neighbours at the last swap; with sparse messages or
+      `PowerGossip`, only of the part that was sent,
+    - `gossip/megabytes_sent`: what it has sent since the run's start,
+    - `gossip/wait_ms`: how long a batch waited for its neighbours, on average,
+    - `gossip/lr-Adam` and so on: the learning rates, with all the strategy's factors,
     - `gossip/workers`: how many take part, with `decgan run`.
 
-    At every evaluation on the consensus, where all workers meet anyway:
-
-    - `gossip/consensus_distance`: sqrt(mean_i |x_i - mean|^2), the root mean square distance of a worker's parameters
-      from their mean,
-    - `gossip/relative_consensus_distance`: the same, divided by the mean's norm.
-
-    Args:
-        every_n_steps: training batches between two measurements.
-
-    Example:
-        >>> from lightning.pytorch import Trainer
-        >>> trainer = Trainer(callbacks=[GossipMonitor(every_n_steps=100)], accelerator="cpu", logger=False)
+    Each evaluation of the consensus logs `gossip/consensus_distance`, the root mean square distance of the workers'
+    parameters from their mean. `gossip/relative_consensus_distance` is that divided by the mean's norm.
     """
 
     def __init__(self, every_n_steps: int = 50) -> None:

@@ -36,33 +36,23 @@ _DURING = "During handling of the above exception, another exception occurred:"
 
 
 class RunSummary(Callback):
-    """Writes `summary.json`, while the run goes on ("running"), at its end ("finished") and on an error ("failed").
+    """Writes a JSON summary to `path` while the run goes on, at its end, and after an error.
 
-    Fields: `status`, `error` (null or one line), `workers`, `strategy`, `members` (the numbers of the workers, in the
-    order of all that is said per worker), `topology`, `spectral_gap`, `rounds`, `overlap`, `max_delay`, `compression`,
-    `steps` (batches of the run), `images_seen` (all workers together), `seconds` (training and validating),
-    `validation_seconds`, `images_per_second` (all workers, without validation), `share_per_worker` (of the images),
-    `bytes_sent_per_worker` (all that it has sent), `wait_seconds_per_worker`, `late_steps_per_worker`,
-    `rejected_per_worker` (payloads not added), `lost_workers`, `events` (who noticed what at which step, see
-    `gossip.GossipEvent`), `consensus_distance`, `relative_consensus_distance`, `features` (the feature network's name),
-    `scores_before`, `scores`, `sites_changed` (whether sites have joined or left, so that these two cannot be
-    compared), `scores_lack_site` (whether the last scores lack a site of the best checkpoint, and did not count for
-    it), `best_checkpoint` (which may be in the folder of a run that this one goes on from), `last_sample_grid`,
-    `file_suffix` (of checkpoints and logs, where they have other names than usual), `checkpoint_elsewhere`
-    (MACHINE:FILE of the last one, if another worker has written it), `data` (what each worker trains on, see
-    `ClassHistogram.facts`), `machines` (what each has trained, sent and waited since this `fit` began, see
-    `engine.figures.Machine`), `extras` (what the run adds to plain gossip), `network` (the emulated one, with the
-    `seconds` that the run would take on it), `validations` (for each, its `step`, the `seconds` of training and
-    averaging until then, emulated if there is such a network, a worker's `bytes_sent`, the workers' `distance`, and the
-    logged `values`), `versions`. What does not apply is null. Steps, images and seconds go on counting across a resume.
-    What a lost worker saw is not in the sums.
+    Fields that do not apply are null. Counts go on across a resume, and leave out lost workers.
 
-    Args:
-        path: the file to write.
-
-    Example:
-        >>> from lightning.pytorch import Trainer
-        >>> trainer = Trainer(callbacks=[RunSummary("run/summary.json")], accelerator="cpu", logger=False)
+    - State: `status` ("running", "finished" or "failed"), `error`, `lost_workers`, `events` and `versions`.
+    - Settings: `workers`, `strategy`, `topology`, `spectral_gap`, `rounds`, `overlap`, `max_delay`, `compression`,
+      `extras` (additions to plain gossip), `data` (`ClassHistogram.facts`) and the emulated `network`.
+    - Totals: `steps` (batches), `images_seen`, `seconds` (with validation), `validation_seconds`, `images_per_second`
+      (without it) and `machines` (the figures of `decgan status`).
+    - In the order of `members`: `share_per_worker`, `bytes_sent_per_worker`, `wait_seconds_per_worker`,
+      `late_steps_per_worker` and `rejected_per_worker` (invalid messages).
+    - Results: `consensus_distance`, `relative_consensus_distance`, `features`, `scores_before`, `scores`,
+      `sites_changed` (those two cannot be compared) and `scores_lack_site` (`BestCheckpoint.lacks_site`).
+    - `validations`: for each, its `step`, the `seconds` of training until then (emulated, if the network is), a
+      worker's `bytes_sent`, the workers' `distance` and the logged `values`.
+    - Files: `best_checkpoint` (perhaps of an earlier run), `last_sample_grid`, `file_suffix` (of checkpoints and logs)
+      and `checkpoint_elsewhere` (MACHINE:FILE, if another worker wrote the last one).
     """
 
     own_attributes: tuple[str, ...] = ("validations", "bytes_sent")

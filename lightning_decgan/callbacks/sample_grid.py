@@ -227,34 +227,19 @@ def draw(pl_module: LightningModule, n: int, sample: Sampler | None, labels: Ten
 
 
 class SampleGrid(Callback):
-    """Draws a grid of generated images at every validation and, if wished, each n batches of training.
+    """Draws a grid of generated images at every validation, always from the same latents or inputs.
 
-    Every grid shows the same latent points. Under a decentralized strategy the validation's grids show the consensus
-    and the training's grids worker 0's own model; the file names say which: `step-000400-consensus.png`,
-    `step-000400-worker-0.png` (any other strategy: `-model.png`). Steps are training batches. In TensorBoard the images
-    stand under `samples/consensus` and so on.
-
-    Of a conditional GAN each class has a row, with its name, if the DataModule names at most 20. Under
-    `decgan run train FOLDER` these are the classes of all sites; other grids show the sites in their proportions.
-    A generator that takes inputs, or labels that are vectors, gets those of the first batch in every grid.
-
-    Before training it writes `real.png` beside the grids: images of an `ImageDataModule` as the networks get them. A
-    name that the font cannot write becomes a number, which `legend.txt` explains.
-
-    Models whose parameters are spread over processes (FSDP) cannot be sampled by one process alone.
+    A validation's grid shows the consensus, as in `step-000400-consensus.png`, and a grid between batches shows worker
+    0's own model. TensorBoard has them under `samples/`. A conditional GAN with at most 20 named classes gets a row for
+    each. `real.png` shows the images of an `ImageDataModule` as the networks get them. FSDP is not supported.
 
     Args:
-        every_n_steps: training batches between two grids; 0: only at validation, and before training when Lightning's
-            sanity check runs. Worker 0 is late for its neighbours when it draws between batches.
+        every_n_steps: also draw after this many training batches, which delays worker 0; 0: never.
         samples: images in a grid.
         columns: images in a row.
         seed: of the latent points.
         sample: `sample(pl_module, n) -> (n, C, H, W)` with values in [-1, 1]; default: `pl_module.sample(n)`.
         dirpath: folder of the pictures; default: `samples` in the logger's folder or the Trainer's default_root_dir.
-
-    Example:
-        >>> from lightning.pytorch import Trainer
-        >>> trainer = Trainer(callbacks=[SampleGrid(samples=16, columns=4)], accelerator="cpu", logger=False)
     """
 
     own_attributes = ("_conditions", "_has_seen_batch")

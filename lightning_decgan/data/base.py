@@ -38,47 +38,29 @@ _ON_THE_HOST = "on_before_batch_transfer", "transfer_batch_to_device"
 class ImageDataModule(LightningDataModule, ABC):
     """A LightningDataModule with batches of ``(images, labels)``: NCHW ``float32`` in [-1, 1], and ``int64``.
 
-    To add a data set, set ``name``, ``channels``, ``num_classes`` and ``class_names`` and define :meth:`load`, as
-    :class:`~lightning_decgan.data.DigitsDataModule` does.
-
-    ``partition`` says which images each worker trains on:
-
-    - ``"iid"``: all images are split anew every epoch.
-    - ``"by_label"``: each worker keeps a part of the classes (:func:`~lightning_decgan.data.shards_by_label`).
-    - ``"dirichlet"``: each worker keeps a random share of each class
-      (:func:`~lightning_decgan.data.dirichlet_shards`).
-
-    All workers have the same number of batches an epoch, whatever the partition. With ``decgan run``, whose workers
-    come and go, only ``"iid"`` is possible. With the other partitions, the gossip strategy corrects the workers'
-    gradients for their different images (its argument ``site_correction``).
-
-    Training images that are in memory are copied to an NVIDIA GPU once, if they take at most a tenth of its free
-    memory and ``num_workers`` is 0.
-
     Attributes:
         name: Names the data in tables and cached files.
         channels: 1 (grey) or 3 (RGB).
-        image_size: The side of the square images, in pixels.
         num_classes: None when there are no labels (they are then all 0).
         class_names: One name for each class, or None.
 
     Args:
         batch_size: Images in a batch of one worker.
-        image_size: From 8 to 1024.
-        validation_fraction: The share of images that is held back for validation, between 0 and 1.
-        num_workers: Loader processes of each worker; 0 loads in the training process.
-        seed: Of the split.
-        partition: "iid", "by_label" or "dirichlet".
+        image_size: The side of the square images, in pixels.
+        validation_fraction: The share of images that is held back.
+        num_workers: Loader processes of each worker. With 0, images that are in memory are copied to an NVIDIA GPU
+            once, if they take at most a tenth of its free memory.
+        seed: Seeds the split.
+        partition: ``"iid"`` splits all images among the workers anew every epoch, and is the only choice under
+            ``decgan run``. With ``"by_label"`` each worker keeps some classes
+            (:func:`~lightning_decgan.data.shards_by_label`), and with ``"dirichlet"`` a random share of each
+            (:func:`~lightning_decgan.data.dirichlet_shards`). These two need labels, and turn on the strategy's
+            ``site_correction``. All workers get equally many batches.
         alpha: Of "dirichlet", from 1e-6 (workers differ as much as possible) to 1e6 (all alike); None: 0.5.
         partition_seed: Of the partition; None: ``seed``.
-        groups: Put so many groups of similar images in the place of labels. A conditional GAN with
-            ``num_classes=groups`` learns images without labels better than one without classes. Machines that share
-            their data agree on groups if the module is a :class:`~lightning_decgan.gan.DecentralizedGANModule`; a
-            site with data of its own keeps its groups.
-
-    Raises:
-        TypeError: If an argument has the wrong type.
-        ValueError: If an argument is out of range, or ``partition`` needs labels that the images do not have.
+        groups: Replace the labels by this many clusters of similar images, for a GAN with ``num_classes=groups``.
+            Machines that share their data agree on them if the module is a
+            :class:`~lightning_decgan.gan.DecentralizedGANModule`.
     """
 
     name: str

@@ -25,22 +25,11 @@ class FashionMNISTDataModule(ImageDataModule):
     """60,000 grey images of 28 x 28 pixels of ten kinds of clothes, and 10,000 test images.
 
     Args:
-        root: The folder with ``train-images-idx3-ubyte``, ``train-labels-idx1-ubyte``, ``t10k-images-idx3-ubyte`` and
-            ``t10k-labels-idx1-ubyte``, plain or with ``.gz``; None: that of Debian's package dataset-fashion-mnist.
+        root: The folder with the four ``*-ubyte`` files, plain or with ``.gz``; None: that of Debian's package
+            dataset-fashion-mnist.
         batch_size, image_size, validation_fraction, **settings: See :class:`ImageDataModule`.
 
-    Raises:
-        FileNotFoundError: If a file is missing.
-        ValueError: In ``setup``, if a file is damaged.
-
-    Example:
-        >>> FashionMNISTDataModule("/no/such/folder")
-        Traceback (most recent call last):
-        FileNotFoundError: root must have the files of Fashion-MNIST, found no train-images-idx3-ubyte[.gz] in ...
-
-    Source:
-        H. Xiao, K. Rasul, R. Vollgraf, "Fashion-MNIST: a Novel Image Dataset for Benchmarking Machine Learning
-        Algorithms", arXiv:1708.07747. MIT licence.
+    Source: Xiao et al. 2017, arXiv:1708.07747. MIT licence.
     """
 
     name = "fashion_mnist"

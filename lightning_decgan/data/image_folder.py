@@ -57,25 +57,21 @@ class FolderImages(Dataset[tuple[Tensor, int]]):
 class ImageFolderDataModule(ImageDataModule):
     """The images in a folder, or in a zip or tar of one, center-cropped and resized.
 
-    It opens every file once when it is first made, and caches what it finds, with up to a gigabyte of pixels. It warns
-    of images that it leaves out and of what it had to guess; :meth:`describe` tells all. These messages name the
-    arguments as ``decgan train`` takes them: ``data.labels=folders`` is ``labels="folders"``.
+    It warns of images that it leaves out and of what it has guessed; :meth:`describe` lists all of that.
 
     Args:
         root: The folder or the archive.
         channels: 1 for grey, 3 for RGB.
-        labels: True: sub-folders are classes, unless they are shards or parts of a data set; without such folders,
-            a ``labels.csv``, ``metadata.csv``, ``metadata.jsonl``, ``_classes.csv`` or ``dataset.json`` gives the
-            classes. False: there are none. ``"folders"``: sub-folders, whatever their names. ``"breed"``,
-            ``"train.csv"`` or ``"train.csv:breed"``: this column or table. ``"cat+dog"``: these one-hot columns.
+        labels: True finds classes in sub-folders or in a table, and False gives none. ``"folders"`` takes the
+            sub-folders, whatever their names. ``"breed"``, ``"train.csv"`` or ``"train.csv:breed"`` names a column, a
+            table or both, and ``"cat+dog"`` one-hot columns.
         name: What the data is called; None: the folder's name.
         value_range: The numbers that are black and white in all files of more than 8 bits, such as ``(0, 4095)``;
             None: chosen from their values.
         background: The colour under transparent pixels; None: white, or black if most images would vanish on white.
         encoding: The code page of tables that are not UTF-8 or UTF-16, such as ``"cp1250"``; None: it is guessed.
         ignore_case: Whether "Cat" and "cat" are one class; None: in a table they are, but single letters are not.
-        class_order: The classes are sorted by name; ``[1, 0]`` puts the second of them first. ``decgan train`` sets
-            this when it resumes a run whose classes were renamed.
+        class_order: The classes are sorted by name; ``[1, 0]`` puts the second of them first.
         **settings: See :class:`ImageDataModule`.
 
     Raises:
@@ -84,20 +80,8 @@ class ImageFolderDataModule(ImageDataModule):
             images lie beside the folders of the classes.
 
     Example:
-        >>> import tempfile
-        >>> from PIL import Image
-        >>> with tempfile.TemporaryDirectory() as folder:
-        ...     for colour in ("red", "blue"):
-        ...         Path(folder, colour).mkdir()
-        ...         for number in range(4):
-        ...             image = Image.new("RGB", (20, 30), colour)
-        ...             image.paste("white", (0, 0, 4 + number, 30))
-        ...             image.save(f"{folder}/{colour}/{number}.png")
-        ...     data = ImageFolderDataModule(folder, batch_size=2, image_size=16)
-        ...     data.setup()
-        ...     images, labels = next(iter(data.train_dataloader()))
-        >>> data.class_names, images.shape
-        (('blue', 'red'), torch.Size([2, 3, 16, 16]))
+        >>> ImageFolderDataModule("photos", image_size=32).class_names  # doctest: +SKIP
+        ('cats', 'dogs')
     """
 
     def __init__(

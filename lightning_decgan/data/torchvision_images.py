@@ -54,28 +54,20 @@ class TorchvisionImages(Dataset[tuple[Tensor, Tensor]]):
 
 
 class TorchvisionDataModule(ImageDataModule):
-    """A data set of ``torchvision.datasets``: CIFAR10, SVHN, STL10, CelebA, LSUN, Flowers102, ...
-
-    Its part for training is split into training and validation images; its part for testing is the test set.
+    """A data set of ``torchvision.datasets``. Its training part is split into training and validation images.
 
     CIFAR-10 needs no torchvision. Its ``root`` has the Python batches, their archive, or folders ``train/`` and
     ``test/`` with a folder for each class.
 
     Args:
-        name: The class in ``torchvision.datasets``.
+        name: The class, such as SVHN, CelebA or LSUN.
         root: The folder with its files.
         channels: 1 for grey, 3 for RGB.
-        labels: True: its classes. False: none. The name of an attribute, where images have several (CelebA): two
-            classes, without it and with it.
+        labels: Whether to use its classes. For CelebA, an attribute's name gives two classes: without it and with it.
         arguments: More arguments of the class, as ``{"classes": ["bedroom_train"]}`` for LSUN.
-        test_arguments: Those that open the part for testing; None: ``train=False`` or ``split="test"``, where the class
-            has these.
+        test_arguments: Those that open the test set; None: ``train=False`` or ``split="test"``.
         download: Download missing files before training.
         **settings: See :class:`ImageDataModule`.
-
-    Raises:
-        ImportError: If torchvision is not installed, or does not fit torch.
-        ValueError: If there is no such class, its files are missing, or it has no such labels.
 
     Example:
         >>> TorchvisionDataModule("CIFAR10", "data", download=True)  # doctest: +SKIP

@@ -80,21 +80,12 @@ AUGMENTATIONS: dict[str, Callable[[Tensor], Tensor]] = {
 
 
 class DiffAugment:
-    r"""Changes :math:`T` of every image that the discriminator sees, applied one after another.
-
-    .. math::
-        L_D = E \, [f_D(-D(T(x)))] + E \, [f_D(D(T(G(z))))], \qquad L_G = E \, [f_G(-D(T(G(z))))]
-
-    The gradient of :math:`L_G` goes through :math:`T`.
+    """Changes real and generated images at random before the discriminator sees them. Gradients pass through it.
 
     Args:
         policy: Names of :data:`AUGMENTATIONS` in the order of application, separated by commas or in a list.
 
-    Raises:
-        ValueError: A name is not known, or there is none.
-
-    Source: Zhao et al. 2020, "Differentiable Augmentation for Data-Efficient GAN Training" (arXiv:2006.10738), with the
-    ranges of its section 4 and of its authors' program.
+    Source: Zhao et al. 2020, arXiv:2006.10738, with the ranges of its section 4.
 
     Example:
         >>> DiffAugment("translation,cutout")(torch.zeros(2, 1, 8, 8)).shape

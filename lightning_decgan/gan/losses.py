@@ -15,9 +15,9 @@ from torch import Tensor
 
 
 class GANLoss(Protocol):
-    """What every loss has, one of your own included: two functions of logits ``(n, ...)`` that return a scalar.
+    """What a loss has: ``discriminator(real_logits, fake_logits)`` and ``generator(fake_logits)`` return scalars.
 
-    With the attribute ``relative = True`` the generator's is called with the real logits as well.
+    With the attribute ``relative = True``, ``generator`` gets the real logits as well.
     """
 
     @property
@@ -37,7 +37,7 @@ class NonSaturating:
     .. math::
         L_D = E[\log(1 + e^{-D(x)})] + E[\log(1 + e^{D(G(z))})], \qquad L_G = E[\log(1 + e^{-D(G(z))})]
 
-    Source: Goodfellow et al. 2014, "Generative Adversarial Nets" (arXiv:1406.2661), section 3.
+    Source: Goodfellow et al. 2014, arXiv:1406.2661, section 3.
     """
 
     def discriminator(self, real_logits: Tensor, fake_logits: Tensor) -> Tensor:
@@ -48,13 +48,12 @@ class NonSaturating:
 
 
 class Hinge:
-    r"""The hinge loss: the discriminator learns from a sample until it is on the right side of the margin 1.
+    r"""The hinge loss, with a margin of 1.
 
     .. math::
         L_D = E[\max(0, 1 - D(x))] + E[\max(0, 1 + D(G(z)))], \qquad L_G = -E[D(G(z))]
 
-    Source: Lim & Ye 2017, "Geometric GAN" (arXiv:1705.02894); Zhang et al. 2019, "Self-Attention Generative
-    Adversarial Networks" (arXiv:1805.08318), equation 4.
+    Source: Lim & Ye 2017, arXiv:1705.02894; Zhang et al. 2019, arXiv:1805.08318, equation 4.
     """
 
     def discriminator(self, real_logits: Tensor, fake_logits: Tensor) -> Tensor:
@@ -65,12 +64,12 @@ class Hinge:
 
 
 class Wasserstein:
-    r"""The critic's estimate of the Wasserstein-1 distance. It needs a Lipschitz critic: a penalty or spectral norm.
+    r"""The Wasserstein loss. It needs a Lipschitz critic, by a penalty or spectral normalization.
 
     .. math::
         L_D = E[D(G(z))] - E[D(x)], \qquad L_G = -E[D(G(z))]
 
-    Source: Arjovsky, Chintala & Bottou 2017, "Wasserstein GAN" (arXiv:1701.07875), algorithm 1.
+    Source: Arjovsky et al. 2017, arXiv:1701.07875, algorithm 1.
     """
 
     def discriminator(self, real_logits: Tensor, fake_logits: Tensor) -> Tensor:
@@ -86,7 +85,7 @@ class LeastSquares:
     .. math::
         L_D = \tfrac12 E[(D(x) - 1)^2] + \tfrac12 E[D(G(z))^2], \qquad L_G = \tfrac12 E[(D(G(z)) - 1)^2]
 
-    Source: Mao et al. 2017, "Least Squares Generative Adversarial Networks" (arXiv:1611.04076), equation 9.
+    Source: Mao et al. 2017, arXiv:1611.04076, equation 9.
     """
 
     def discriminator(self, real_logits: Tensor, fake_logits: Tensor) -> Tensor:
@@ -97,16 +96,12 @@ class LeastSquares:
 
 
 class RelativisticPairing:
-    r"""Which of the two is the real one? Each real image is compared with one generated image.
+    r"""Compares each real image with one generated image. Without the penalties R1 and R2, it need not converge.
 
     .. math::
         L_D = E[\log(1 + e^{D(G(z)) - D(x)})], \qquad L_G = E[\log(1 + e^{D(x) - D(G(z))})]
 
-    Use it with the penalties R1 and R2, without which the game need not converge.
-
-    Source: Jolicoeur-Martineau 2019, "The Relativistic Discriminator: a Key Element Missing from Standard GAN"
-    (arXiv:1807.00734), section 4.1; Huang et al. 2024, "The GAN is dead; long live the GAN!" (arXiv:2501.05441),
-    equation 2.
+    Source: Jolicoeur-Martineau 2019, arXiv:1807.00734, section 4.1; Huang et al. 2024, arXiv:2501.05441, equation 2.
     """
 
     relative = True

@@ -77,82 +77,60 @@ LOOK_EVERY = 50
 
 
 class DecentralizedGANModule(LightningModule, Objective):
-    """A GAN whose two players move at once, by default with optimistic Adam, under whatever strategy the Trainer has.
+    """A GAN that trains under any strategy. By default both players step at once, with optimistic Adam.
 
-    Override one method to change one thing: :meth:`discriminator_loss`, :meth:`generator_loss`, :meth:`penalty`,
-    :meth:`sample_latent`, :meth:`real_images`, :meth:`real_labels`. For a generator that maps an input to a sample, as
-    in pix2pix or a vocoder, there are :meth:`generator_input`, :meth:`paired_loss` and :meth:`discriminator_input`.
+    You can override :meth:`discriminator_loss`, :meth:`generator_loss`, :meth:`penalty`, :meth:`sample_latent`,
+    :meth:`real_images` and :meth:`real_labels`. A subclass must call ``super()`` in Lightning's hooks.
 
-    The "images" below may be any floating-point samples ``(n, ...)``, such as rows of a table or waveforms. Their
-    values must be in [-1, 1] only if the generator ends in a tanh, as this package's do.
+    The "images" may be any floating-point samples ``(n, ...)``, such as rows of a table or waveforms. They must be in
+    [-1, 1] if the generator ends in a tanh, as this package's do.
 
     Args:
-        generator: Maps latents ``(n, latent_dim)`` to images in the shape of the data. One that begins with a
-            convolution gets them as ``(n, latent_dim, 1, 1)``. With an attribute ``num_classes`` that is not None it
-            is called with labels ``(n,)`` as well, and so is the discriminator, which must have as many; batches are
-            then ``(images, labels)``, and in training as many images of each class are generated.
-        discriminator: Maps images to logits ``(n, ...)``. A sigmoid at its end gets a warning, and is undone for the
-            losses that apply one themselves. The two networks share no parameter. With a list of discriminators,
-            losses and penalties are computed for each and summed; they share one optimizer.
-        latent_dim: Length of a latent vector; ``generator.latent_dim`` by default, or no latents at all for a
-            generator with an input.
-        loss: A name of :data:`~lightning_decgan.gan.losses.LOSSES`, an object with its two methods, or a pair of
-            callables ``(discriminator, generator)``.
+        generator: Maps latents ``(n, latent_dim)`` to images. One that begins with a convolution gets
+            ``(n, latent_dim, 1, 1)``. If both networks have an attribute ``num_classes``, they also get labels
+            ``(n,)``, and batches are ``(images, labels)``. Training generates all classes equally often.
+        discriminator: Maps images to logits ``(n, ...)``, and shares no parameter with the generator. A list of them
+            shares one optimizer, and their losses and penalties are summed.
+        latent_dim: The default is ``generator.latent_dim``, or no latents for a generator with an input.
+        loss: A name of :data:`~lightning_decgan.gan.losses.LOSSES`, a ``GANLoss``, or a pair of callables
+            ``(discriminator, generator)``.
         penalty: A name of :data:`~lightning_decgan.gan.penalties.PENALTIES`, a callable
-            ``(discriminator, real, fake) -> scalar``, a :class:`~lightning_decgan.gan.penalties.LazyPenalty` with a
-            weight and an interval of its own, or a list of these.
-            If a discriminator gives a sample several logits, as for patches, the named penalties take their sum.
-        penalty_weight: Factor of the penalty (the papers' gamma and lambda).
-        penalty_every_steps: Compute the penalty on each n-th step of the discriminator only, with n times the weight.
-        augment: What real and generated images go through before the discriminator sees them: a policy of
-            :class:`~lightning_decgan.gan.augment.DiffAugment` such as ``"color,translation,cutout"``, or a
-            differentiable callable.
-        mirror: Flip half of the real images from left to right, so that the generator learns both. Leave it off for
-            letters and whatever else has a right way round. Scores then compare with both ways round too.
+            ``(discriminator, real, fake) -> scalar``, a :class:`~lightning_decgan.gan.penalties.LazyPenalty`, or a list
+            of these.
+        penalty_weight, penalty_every_steps: As in ``LazyPenalty``.
+        augment: A policy of :class:`~lightning_decgan.gan.augment.DiffAugment`, or a differentiable callable.
+        mirror: Flip half of the real images from left to right. Leave it off for letters and the like.
         optimizer: A callable ``(params, lr=...) -> torch.optim.Optimizer``, or the name of a class in
             :mod:`lightning_decgan.optim` or :mod:`torch.optim`; each player has one. The default is
             ``OptimisticAdam`` with ``betas=(0.0, 0.99)``.
-        generator_lr: Learning rate of the generator.
-        discriminator_lr: Learning rate of the discriminator.
-        lr_scheduler: A callable ``optimizer -> scheduler``; stepped once per training batch.
-        generator_clip_norm: Shorten the generator's gradient to this Euclidean norm.
-        discriminator_clip_norm: The same for the discriminator.
-        ema_decay: Decay per generator step of the averaged generator; None keeps no average. From 0.99 on, the
-            average of one of this package's networks measures its own BatchNorm statistics, in every fourth step.
+        generator_lr, discriminator_lr: The learning rates.
+        lr_scheduler: A callable ``optimizer -> scheduler``. Schedulers step after every batch, also those of a
+            subclass.
+        generator_clip_norm, discriminator_clip_norm: Clip that network's gradient to this Euclidean norm.
+        ema_decay: Decay per generator step of the averaged generator; None keeps no average.
         ema_warmup: Begin with a short memory, of decay ``(1 + n) / (10 + n)`` after n generator steps.
-        generator_every_steps: The generator moves on each n-th batch, the first included (``n_critic``).
-        discriminator_every_steps: The same for the discriminator. One of the two must be 1.
-        schedule: ``"simultaneous"``, ``"alternating"`` (the generator meets the discriminator after its step), or
-            ``"extragradient"`` (two gradients a step; needs ``ExtraAdam`` or ``ExtraSGD``).
-        terminate_on_nan: Stop with an error at a loss that is not finite.
-        joint: Run the discriminator over real and generated images in one batch, which is faster, and right where it
-            treats samples independently. None finds out at the first batch.
-        keep_memory: On a CPU, keep what a step has freed for the next one
-            (:func:`~lightning_decgan.malloc.keep_freed_memory`).
-        compile_networks: Compile both networks by ``torch.compile``, which takes a minute or more at the start.
-        cuda_graphs: On an NVIDIA GPU, record the forward and backward passes once and replay them, which is several
-            times as fast for small networks. None does so if networks, losses and augmentation are this package's.
-            With True you promise that yours do the same in every step: their Python code then runs only in the first
-            few. Whatever cannot be captured runs as with False, and the log says why.
+        generator_every_steps, discriminator_every_steps: That player steps on each n-th batch, the first included. One
+            of the two must be 1.
+        schedule: ``"simultaneous"``, ``"alternating"`` (the discriminator steps first), or ``"extragradient"`` (needs
+            ``ExtraAdam`` or ``ExtraSGD``).
+        terminate_on_nan: Raise ``FloatingPointError`` at a loss that is not finite.
+        joint: Give the discriminator real and generated images in one batch, which is faster, and right if it treats
+            samples independently. None finds out at the first batch.
+        keep_memory: Do what the callback ``KeepMemory`` does.
+        compile_networks: Use ``torch.compile``, which takes a minute or more at the start.
+        cuda_graphs: On an NVIDIA GPU, replay the step from CUDA graphs. None does so only if networks, losses and
+            augmentation are this package's. With True, the Python code of yours runs only in the first few steps, so it
+            must do the same in each, and must not wait for the GPU.
 
     Attributes:
         batches_seen: Training batches so far, also over a resume.
         ema_generator: The averaged generator, or None.
 
-    Raises:
-        ValueError: A setting is out of range or unknown, or the networks do not fit each other.
-        TypeError: An argument that must be a number is not one.
-        FloatingPointError: While training, at a loss or a weight that is not finite.
+    With DDP, players that do not always step together need ``strategy="ddp_find_unused_parameters_true"``.
 
-    A subclass that overrides one of Lightning's hooks must call ``super()`` there. Schedules that its
-    ``configure_optimizers`` returns step after every batch.
-
-    With DDP, players that do not always move together (``schedule="alternating"``, ``generator_every_steps=5``) need
-    ``strategy="ddp_find_unused_parameters_true"``.
-
-    A checkpoint keeps plain settings only: ``load_from_checkpoint(path, generator=..., discriminator=...)`` needs the
-    networks again, and whatever else was given as an object. A subclass with an ``__init__`` of its own calls
-    ``save_hyperparameters(ignore=[...])`` there, with the names of all arguments that are no plain values.
+    ``load_from_checkpoint(path, generator=..., discriminator=...)`` needs the networks again, and whatever else was
+    given as an object. A subclass with its own ``__init__`` lists those arguments in
+    ``save_hyperparameters(ignore=[...])``.
 
     Example:
         >>> from lightning_decgan.gan.networks import DCGANDiscriminator, DCGANGenerator

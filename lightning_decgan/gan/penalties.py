@@ -23,13 +23,12 @@ type Penalty = Callable[[Discriminator, Tensor, Tensor], Tensor]
 
 
 def r1(discriminator: Discriminator, real: Tensor, fake: Tensor | None = None) -> Tensor:
-    r"""The R1 penalty: the squared slope at the real images, which makes the game locally convergent.
+    r"""The R1 penalty: the squared slope at the real images.
 
     .. math::
         R_1 = \tfrac12 \, E_x \, \|\nabla_x D(x)\|^2
 
-    Source: Mescheder, Geiger & Nowozin 2018, "Which Training Methods for GANs do actually Converge?"
-    (arXiv:1801.04406), equation 9.
+    Source: Mescheder et al. 2018, arXiv:1801.04406, equation 9.
 
     Example:
         >>> r1(lambda images: 2 * images.sum((1, 2, 3)), torch.zeros(3, 1, 2, 2)).item()
@@ -44,7 +43,7 @@ def r2(discriminator: Discriminator, real: Tensor, fake: Tensor) -> Tensor:
     .. math::
         R_2 = \tfrac12 \, E_z \, \|\nabla_x D(G(z))\|^2
 
-    Source: Mescheder, Geiger & Nowozin 2018 (arXiv:1801.04406), equation 10.
+    Source: Mescheder et al. 2018, arXiv:1801.04406, equation 10.
     """
     return mean_square(_slopes(discriminator, fake.to(real.dtype)))
 
@@ -56,7 +55,7 @@ def wgan_gp(discriminator: Discriminator, real: Tensor, fake: Tensor) -> Tensor:
         P = E_{\hat x} \, (\|\nabla_{\hat x} D(\hat x)\|_2 - 1)^2, \qquad
         \hat x = \epsilon x + (1 - \epsilon) G(z), \quad \epsilon \sim U[0, 1] \text{ per sample}
 
-    Source: Gulrajani et al. 2017, "Improved Training of Wasserstein GANs" (arXiv:1704.00028), equation 3.
+    Source: Gulrajani et al. 2017, arXiv:1704.00028, equation 3.
     """
     epsilon = _uniform_per_sample(real)
     between = epsilon * real + (1 - epsilon) * fake.to(real.dtype)
@@ -64,16 +63,15 @@ def wgan_gp(discriminator: Discriminator, real: Tensor, fake: Tensor) -> Tensor:
 
 
 def dragan(discriminator: Discriminator, real: Tensor, fake: Tensor | None = None) -> Tensor:
-    r"""The DRAGAN penalty: a slope of 1 around the real images, wherever the generator is.
+    r"""The DRAGAN penalty: a slope of 1 around the real images.
 
     .. math::
         P = E_{x, \delta} \, (\|\nabla D(x + \delta)\|_2 - 1)^2, \qquad
         \delta = \tfrac12 \, \alpha \, \mathrm{std}(x) \, \epsilon, \quad
         \alpha \sim U[0, 1] \text{ per sample}, \quad \epsilon \sim U[0, 1] \text{ per pixel}
 
-    with the standard deviation over the whole batch, as in the authors' program (the paper writes Gaussian noise).
-
-    Source: Kodali et al. 2017, "On Convergence and Stability of GANs" (arXiv:1705.07215), section 2.3.
+    Source: Kodali et al. 2017, arXiv:1705.07215, section 2.3. The noise is that of the authors' program, with the
+    standard deviation of the whole batch.
     """
     alpha = _uniform_per_sample(real)
     around = real + 0.5 * alpha * real.std() * torch.rand_like(real)
@@ -115,20 +113,14 @@ PENALTIES: dict[str, Penalty] = {"r1": r1, "r2": r2, "wgan_gp": wgan_gp, "dragan
 
 @dataclass(frozen=True)
 class LazyPenalty:
-    r"""A penalty with its weight, computed on each n-th step of the discriminator only (lazy regularization).
-
-    .. math::
-        L_D^{(k)} + [\, n \mid k \,] \; n \, w \, P
+    """A penalty that is computed only on every n-th step of the discriminator, with n times the weight.
 
     Args:
         penalty: A name of :data:`PENALTIES`, or a callable ``(discriminator, real, fake) -> scalar``.
-        weight: w (the papers' gamma and lambda).
-        every_steps: n. The weight is multiplied by it, so the mean over steps stays.
+        weight: The papers' gamma or lambda.
+        every_steps: n.
 
-    Raises:
-        ValueError: The name is not known, or a number is out of range.
-
-    Source: Karras et al. 2020, "Analyzing and Improving the Image Quality of StyleGAN" (arXiv:1912.04958), appendix B.
+    Source: Karras et al. 2020, arXiv:1912.04958, appendix B.
 
     Example:
         >>> lazy = LazyPenalty("r1", weight=0.1, every_steps=16)

@@ -134,21 +134,14 @@ class Sampling:
     def sample(
         self, n: int, *, labels: Tensor | int | None = None, seed: int | None = None, ema: bool = True
     ) -> Tensor:
-        """Generate images in evaluation mode.
+        """Generate images in evaluation mode, on the module's device.
 
         Args:
             n: How many.
-            labels: Of a conditional generator: the classes ``(n,)``, or one class for all; None: all in turn. A
-                subclass whose ``real_labels`` returns vectors passes such vectors ``(n, ...)``.
-            seed: Of the latents; the global random state is left as it is. None draws from the global state.
+            labels: The classes ``(n,)``, or one class for all; None takes all in turn. Pass vectors if your
+                ``real_labels`` returns vectors.
+            seed: Seeds the latents, and leaves the global random state alone.
             ema: Use the averaged generator, if there is one.
-
-        Returns:
-            Samples in the shape of the data, on the module's device. This package's networks draw images in [-1, 1].
-
-        Raises:
-            TypeError: ``n`` is not an integer.
-            ValueError: ``n`` is below 1, or the labels are not classes of the generator.
         """
         check_integer("n", n, 1)
         with seeded(seed, self._sampling_device):
@@ -167,16 +160,7 @@ class Sampling:
 
     @torch.no_grad()
     def translate(self, inputs: Tensor, *, seed: int | None = None, ema: bool = True) -> Tensor:
-        """Generate one sample for each input in evaluation mode, with a generator that takes an input.
-
-        Args:
-            inputs: ``(n, ...)``, like those that ``generator_input`` returns.
-            seed: Of the latents, if the generator takes any. None draws from the global state.
-            ema: Use the averaged generator, if there is one.
-
-        Raises:
-            ValueError: The generator takes no input.
-        """
+        """Like :meth:`sample`, for a generator with an input: generate one sample for each of ``inputs``."""
         if not self._takes_input:
             raise ValueError("translate needs a subclass that overrides generator_input: call sample(n)")
         with seeded(seed, self._sampling_device):

@@ -118,10 +118,10 @@ class Game:
         raise NotImplementedError
 
     def paired_loss(self, real: Tensor, fake: Tensor, inputs: Tensor | None) -> Tensor | None:
-        """A scalar added to the generator's loss that compares its samples with the real ones, or None.
+        """Override this to add a scalar to the generator's loss, such as a reconstruction loss.
 
-        This is the place for a reconstruction loss. It may run the discriminator, as feature matching does, and trains
-        only the generator. ``inputs`` are the generator's inputs or labels, if it has any.
+        It may run the discriminator, as feature matching does, and trains only the generator. ``inputs`` are the
+        generator's inputs or labels, if it has any.
         """
         return None
 

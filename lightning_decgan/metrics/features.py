@@ -155,22 +155,16 @@ def train_classifier_features(
 ) -> ClassifierFeatures:
     """Train a :class:`ClassifierFeatures` on the labels of a DataModule, or load the one trained before.
 
-    The global random number generators are left as they were.
-
     Args:
         datamodule: The data; it is set up here.
-        cache_dir: Where trained networks are kept; None: ``$DECGAN_CACHE_DIR``, else ``lightning_decgan/features`` in
-            the user's cache folder.
-        epochs: Passes over the training images; None: enough for about 60,000 images, from 4 to 30. With
-            ``all_layers`` it is about 10,000 images, from 1 to 30.
-        seed: Of the initial weights and the order of images.
+        cache_dir: Where trained networks are kept; None: ``$DECGAN_CACHE_DIR``, or else the user's cache folder.
+        epochs: None: enough for about 60,000 images, or 10,000 with ``all_layers``, and at most 30.
+        seed: Seeds the training, which leaves the global random state alone.
         device: Where it is trained; the network returned is on the CPU.
-        groups: Learn this many groups of similar images in the place of the labels. None: one for each
-            hundred images, from 4 to 32, if the data has fewer than two classes.
-        most_images: Train on at most this many images, spread evenly over the data.
-        mirror: Flip half of the training images from left to right, for a GAN with ``mirror=True``.
-        all_layers: Take the features from every layer. These tell better samples of photographs from worse ones more
-            reliably. Their name ends in ``_layers``.
+        groups: Learn this many clusters instead of the labels. None: 4 to 32, if the data has fewer than two classes.
+        most_images: Train on at most this many images.
+        mirror: Flip half of the images, for a GAN with ``mirror=True``.
+        all_layers: Take the features from every layer, which ranks samples of photographs more reliably.
 
     Example:
         >>> import tempfile

@@ -193,16 +193,13 @@ def published_names(scores: dict[str, float], network: nn.Module) -> dict[str, f
 class Fidelity(Metric):
     """The scores of :func:`score` as a metric of torchmetrics, over the images of all workers.
 
+    Real images must be in [-1, 1].
+
     Args:
         features: The feature network, see :mod:`lightning_decgan.metrics.features`.
         kernel_subsets, kernel_subset_size, inception_splits, seed: See :class:`ScoreSettings`.
         reset_real_features: False keeps the real images across :meth:`reset`.
         **kwargs: Passed to ``torchmetrics.Metric``.
-
-    Raises:
-        TypeError: If ``features`` is no feature network.
-        ValueError: If a number is out of range; in ``update``, if real images are not in [-1, 1]; in ``compute``, if
-            there are too few images.
 
     Example:
         >>> from lightning_decgan.metrics import ClassifierFeatures

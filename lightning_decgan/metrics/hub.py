@@ -30,26 +30,16 @@ class _HubModel(nn.Module):
 
 
 def hub_features(name: str = "facebook/dinov2-small") -> ExtractorFeatures:
-    """A vision model of the Hugging Face hub; it needs no labels, and knows photographs of all kinds.
+    """Load a vision model of the Hugging Face hub, whose ``pooler_output`` are the features. It needs transformers.
 
     Args:
         name: ``owner/model``, or a folder with one. It is downloaded once. Only safetensors are read, and no code.
-
-    Returns:
-        The network, whose features are the model's summary of an image (``pooler_output``).
-
-    Raises:
-        ImportError: If transformers is not installed.
-        ValueError: If there is no such model, or it cannot be downloaded.
 
     Example:
         >>> hub_features("facebook/dinov2-small").num_features  # doctest: +SKIP
         384
 
-    Source:
-        Stein et al., "Exposing flaws of generative model evaluation metrics and their unfair treatment of diffusion
-        models", NeurIPS 2023 (arXiv:2306.04675), who found the Frechet distance of DINOv2's features closer to what
-        people see than FID.
+    Source: Stein et al. 2023, arXiv:2306.04675.
     """
     try:
         import transformers

@@ -71,27 +71,17 @@ class ExtractorFeatures(nn.Module):
 
 
 def inception_features(weights: str | Path | None = None) -> ExtractorFeatures:
-    """Inception v3 as torch-fidelity ships it, the network of the published FID: 2,048 features and 1,008 logits.
+    """Load Inception v3, the network of the published FID. It needs torch-fidelity.
 
     Args:
-        weights: A file of weights; None: torch-fidelity's published ones, downloaded once into
-            ``$TORCH_HOME/hub/checkpoints`` (by default below ``~/.cache/torch``).
-
-    Returns:
-        The network. Only with the published weights ``is_inception`` is true.
-
-    Raises:
-        ImportError: If torch-fidelity is not installed.
-        FileNotFoundError: If the weights are not there and cannot be downloaded.
-        ValueError: If the file does not hold weights of this network.
+        weights: A file of weights; None downloads the published ones once into ``$TORCH_HOME/hub/checkpoints``. Only
+            with those is ``is_inception`` true.
 
     Example:
         >>> inception_features().name  # doctest: +SKIP
         'inception-v3-compat'
 
-    Source:
-        Szegedy et al., "Rethinking the Inception Architecture for Computer Vision", CVPR 2016; weights of Heusel et
-        al., NeurIPS 2017, converted by torch-fidelity.
+    Source: Szegedy et al., CVPR 2016, with the weights of Heusel et al., NeurIPS 2017.
     """
     module = import_torch_fidelity("torch_fidelity.feature_extractor_inceptionv3")
     path = _published_weights(module.URL_INCEPTION_V3) if weights is None else Path(weights).expanduser()

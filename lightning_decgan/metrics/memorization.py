@@ -60,14 +60,11 @@ def check_memorization(
     """Compare the distances of generated images to the training images with those of held-out real images.
 
     Args:
-        generated: Features of generated images, ``(n, d)``, finite.
-        training: Features of the training images.
-        held_out: Features of real images that were not trained on; at most ``n`` of them are drawn.
+        generated: Finite features ``(n, d)`` of generated images.
+        training: Those of the training images.
+        held_out: Those of real images that were not trained on.
         neighbors: How many nearest training images to find for each.
-        seed: Of which held-out images are drawn.
-
-    Raises:
-        ValueError: If features are not finite, or there are fewer training images than ``neighbors``.
+        seed: Chooses the held-out images, if there are more than generated ones.
 
     Example:
         >>> generator = torch.Generator().manual_seed(0)
@@ -76,9 +73,7 @@ def check_memorization(
         >>> round(copies["ratio"], 6), copies["nearer"], copies["z"] < -8
         (0.0, 1.0, True)
 
-    Source:
-        Meehan, Chaudhuri, Dasgupta, "A Three Sample Test to Detect Data-Copying in Generative Models", AISTATS 2020,
-        section 3, here over the whole feature space at once.
+    Source: Meehan et al., AISTATS 2020, section 3, here over the whole feature space.
     """
     from sklearn.neighbors import NearestNeighbors
 

@@ -12,42 +12,19 @@ from lightning_decgan.optim.optimistic import Bucket, OptimisticOptimizer, Tenso
 
 
 class OptimisticAdam(OptimisticOptimizer):
-    r"""Adam that looks one step ahead, as games need; with AMSGrad and with AdamW's weight decay.
+    r"""Adam that looks one step ahead, as games need.
 
-    With the gradient `g_k` at the live parameters `Z_k` (maximize: `-g_k`):
+    With Adam's update `u_k`, whose gradient and weight decay are taken at the live parameters `Z_k`:
 
     .. math::
-        m_k &= \beta_1 m_{k-1} + (1 - \beta_1)\, g_k, \qquad v_k = \beta_2 v_{k-1} + (1 - \beta_2)\, g_k^2 \\
-        \hat m_k &= m_k / (1 - \beta_1^k), \qquad\qquad\quad
-            \hat v_k = v_k / (1 - \beta_2^k) \quad\text{(amsgrad: } \max_{i \le k} v_i / (1 - \beta_2^k)) \\
-        u_k &= \gamma_k\, \hat m_k / (\sqrt{\hat v_k} + \epsilon) \\
-        Z_{k+1} &= Z_k + u_{k-1} - 2 u_k, \qquad u_0 = 0
+        Z_{k+1} = Z_k + u_{k-1} - 2 u_k, \qquad u_0 = 0
 
-    `k` counts the steps in which that parameter had a gradient. Weight decay is L2, `g_k + weight_decay Z_k`, or
-    decoupled, `u_k = gamma_k (m_hat / (sqrt(v_hat) + eps) + weight_decay Z_k)`; both act at the live parameters.
-
-    Settings and defaults are those of `torch.optim.Adam`, whose state can be loaded. GANs mostly want a shorter memory:
-    `DecentralizedGANModule` takes `betas=(0.0, 0.99)`; (0.5, 0.999) is usual too. The first moment is momentum,
-    which adds to the turning: on `min_x max_y x y` with learning rate 0.1, `betas=(0.0, 0.999)` converges and
-    (0.5, 0.999) does not. To stay at the solution it needs `amsgrad=True` or a falling learning rate.
+    The arguments are those of `torch.optim.Adam`, whose state can be loaded. Momentum can keep a game from converging,
+    so GANs mostly want `betas=(0.0, 0.99)`. To stay at the solution it needs `amsgrad=True` or a falling learning rate.
 
     Args:
-        params: Parameters, named parameters, or dictionaries of parameters with settings of their own.
-        lr: Learning rate :math:`\gamma`; a tensor of one element is read at each step.
-        betas: Decay rates of the first and second moment, each in [0, 1).
-        eps: Added to the denominator.
-        weight_decay: Weight decay.
-        amsgrad: Divide by the largest second moment so far.
-        foreach: Update parameters by lists (more memory, fewer kernels) or one by one; None: by lists on GPUs. The
-            results are the same bit for bit.
-        fused: One kernel for the whole update, or one for each operation; None: one on CPUs and CUDA. They differ by
-            rounding.
-        maximize: Ascend instead of descend.
-        decoupled_weight_decay: Weight decay as in AdamW instead of L2.
-
-    Raises:
-        TypeError: A setting is not a number.
-        ValueError: A setting is out of range.
+        foreach: None updates by lists on GPUs. The results are the same bit for bit.
+        fused: None uses one kernel on CPUs and CUDA. The results differ by rounding.
 
     Example:
         >>> weight = torch.nn.Parameter(torch.tensor([2.0, -3.0]))
@@ -58,9 +35,7 @@ class OptimisticAdam(OptimisticOptimizer):
         (tensor([ 1.8000, -2.8000]), tensor([ 1.9000, -2.9000]))
 
     Sources:
-        C. Daskalakis, A. Ilyas, V. Syrgkanis, H. Zeng, "Training GANs with Optimism", ICLR 2018, arXiv:1711.00141,
-        Algorithm 1. Decentralized: M. Liu et al., NeurIPS 2020, arXiv:1910.12999. Adam: arXiv:1412.6980. AMSGrad:
-        S. Reddi, S. Kale, S. Kumar, ICLR 2018. Decoupled decay: I. Loshchilov, F. Hutter, arXiv:1711.05101.
+        Daskalakis et al. 2018, arXiv:1711.00141, algorithm 1; Liu et al. 2020, arXiv:1910.12999.
     """
 
     def __init__(

@@ -78,14 +78,12 @@ class ExtraSGD(Extragradient, OptimisticSGD):
         >>> bool(torch.hypot(x, y) < 1e-3)
         True
 
-    Source: G. M. Korpelevich, "The extragradient method for finding saddle points and other problems", Matecon 12,
-    1976.
+    Source: Korpelevich 1976, Matecon 12.
     """
 
 
 class ExtraAdam(Extragradient, OptimisticAdam):
     """Adam as an extragradient method; settings as for :class:`OptimisticAdam`. Moments advance at both gradients.
 
-    Source: G. Gidel et al., "A Variational Inequality Perspective on Generative Adversarial Networks", ICLR 2019,
-    arXiv:1802.10551, Algorithm 4.
+    Source: Gidel et al. 2019, arXiv:1802.10551, algorithm 4.
     """

@@ -10,36 +10,11 @@ from lightning_decgan.optim.optimistic import Bucket, OptimisticOptimizer, Tenso
 
 
 class OptimisticSGD(OptimisticOptimizer):
-    r"""Stochastic gradient descent that looks one step ahead, as games need.
+    """Stochastic gradient descent that looks one step ahead, as games need.
 
-    Simultaneous gradient descent turns round the solution of a game and drifts outwards: on `min_x max_y x y` each step
-    of learning rate `a` multiplies the distance to the solution by `sqrt(1 + a^2)`. Taking the gradient where the next
-    update is expected to lead, with the last update as the guess, turns the spiral inwards at one gradient a step: for
-    `a < 1/2` the distance falls as `((1 + sqrt(1 - 4 a^2)) / 2)^(k/2)`.
-
-    With the gradient `g_k` at the live parameters `Z_k` (weight decay: `g_k + weight_decay Z_k`; maximize: `-g_k`):
-
-    .. math::
-        b_k &= \mu\, b_{k-1} + (1 - \tau)\, g_k, \qquad b_1 = g_1 \\
-        u_k &= \gamma_k\, b_k \quad\text{(nesterov: } \gamma_k (g_k + \mu\, b_k)\text{; no momentum: } \gamma_k g_k) \\
-        Z_{k+1} &= Z_k + u_{k-1} - 2 u_k, \qquad u_0 = 0
-
-    Momentum adds to the turning: on the game above 0.1 still converges at learning rate 0.2, and 0.5 diverges.
-
-    Args:
-        params: Parameters, named parameters, or dictionaries of parameters with settings of their own.
-        lr: Learning rate :math:`\gamma`; a tensor of one element is read at each step.
-        momentum: :math:`\mu`.
-        dampening: :math:`\tau`; the first gradient is not damped.
-        weight_decay: L2 penalty, taken at the live parameters.
-        nesterov: Nesterov momentum; needs momentum and no dampening.
-        maximize: Ascend instead of descend.
-        foreach: Update parameters by lists (more memory, fewer kernels) or one by one; None: by lists on GPUs. The
-            results are the same bit for bit.
-
-    Raises:
-        TypeError: A setting is not a number.
-        ValueError: A setting is out of range.
+    Its arguments are as in `torch.optim.SGD`, and takes the step of `OptimisticAdam` with SGD's update `u_k`. It
+    converges on `min_x max_y x y`, where simultaneous gradient descent spirals outwards. Keep the momentum low: on that
+    game, at a learning rate of 0.2, 0.1 converges and 0.5 diverges.
 
     Example:
         Two players, `min_x max_y x y`, both gradients taken before either moves:
@@ -54,10 +29,7 @@ class OptimisticSGD(OptimisticOptimizer):
         True
 
     Sources:
-        L. D. Popov, "A modification of the Arrow-Hurwicz method for search of saddle points", Mathematical Notes 28,
-        1980. C. Daskalakis, A. Ilyas, V. Syrgkanis, H. Zeng, "Training GANs with Optimism", ICLR 2018,
-        arXiv:1711.00141. With anchors that workers average: M. Liu et al., "A Decentralized Parallel Algorithm for
-        Training Generative Adversarial Nets" (DPOSG), NeurIPS 2020, arXiv:1910.12999.
+        Popov 1980, Mathematical Notes 28; Daskalakis et al. 2018, arXiv:1711.00141; Liu et al. 2020, arXiv:1910.12999.
     """
 
     def __init__(

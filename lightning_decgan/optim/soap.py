@@ -78,7 +78,7 @@ _AT_FIRST: Any = {"scale": 1.0, "spacing": 0.0, "noise": None}
 class OptimisticSOAP(OptimisticOptimizer):
     r"""Optimistic Adam in the eigenbases of the gradients' covariances. A GAN often needs fewer steps with it.
 
-    For a matrix with the gradient `G_k` at the live parameters `Z_k` (maximize: `-G_k`):
+    For a matrix with the gradient `G_k` at the live parameters `Z_k`:
 
     .. math::
         R_k &= Q_L^T G_k Q_R \\
@@ -86,47 +86,22 @@ class OptimisticSOAP(OptimisticOptimizer):
         u_k &= \gamma_k\, Q_L (\hat m_k / (\sqrt{\hat v_k} + \epsilon)) Q_R^T \\
         Z_{k+1} &= Z_k + u_{k-1} - 2 u_k, \qquad u_0 = 0
 
-    Bias corrections and weight decay are those of :class:`OptimisticAdam`. `Q_L` and `Q_R` hold the eigenvectors of
-    moving averages of `G G^T` and `G^T G`, which take the first 20 gradients and then every third. A convolution has a
-    third basis, for the positions in its kernel. Vectors, such as biases, get the steps of optimistic Adam.
+    `Q_L` and `Q_R` hold the eigenvectors of moving averages of `G G^T` and `G^T G`. A convolution has a third basis,
+    for the positions in its kernel. Vectors, such as biases, get the steps of :class:`OptimisticAdam`.
 
-    The first gradient gives the first bases. They are computed anew before the steps 3, 6 and 11, and after every
-    `refresh_every_steps`. Only in those steps does the host wait for the device. A decomposition that fails is
-    repeated in float64, and if that fails too, the old basis stays. `v` stays as it is, in the order of the
-    eigenvalues. With momentum, `m` is rotated into the new bases, and `v` follows it as if its entries were
-    uncorrelated.
+    The state has two numbers for each weight, three with momentum, and `2 n^2` for each rotated dimension of length
+    `n`. Under TF32 or half precision it has one more for each weight, to damp directions whose gradients are rounding
+    noise. A gradient that leaps beyond about 1e14 is clipped until the next bases.
 
-    Directions without a gradient do not follow rounding noise. The step itself uses neither autocast nor TF32. If the
-    program allows TF32, or the gradients hold numbers of half precision, directions whose gradients are not well above
-    their rounding errors are damped. That takes a third rotation in each step, and one more number for each weight.
-
-    Gradients may have any finite size, because the state is rescaled with each new basis. Until then, a gradient that
-    has leapt beyond about 1e14 is clipped.
-
-    A weight's *sides* are its dimensions, where all those of a kernel count as one. The state has two numbers for each
-    weight, three with momentum, and `2 n^2` for each rotated side of length `n`. Moments, covariances and bases are in
-    single precision at least. Gossip does not copy them to a worker that joins: that learns its own, as does an
-    optimizer that loads the state of Adam.
+    If it loads the state of Adam, it takes the settings and learns its own moments.
 
     Args:
-        params: Parameters, named parameters, or dictionaries of parameters with settings of their own.
-        lr: Learning rate :math:`\gamma`; a tensor of one element is read at each step. Begin with that of Adam.
-        betas: Decay rates of the first and second moment, each in [0, 1). The default suits GANs.
-        eps: Added to the denominator. For rotated weights, 16 times the rounding error of the gradient's norm in the
-            state's precision is added too.
-        weight_decay: Weight decay.
-        covariance_beta: Decay rate of the covariances, for each gradient that they take.
-        refresh_every_steps: Steps between two decompositions of the covariances.
-        max_side: Longer sides are not rotated, which bounds memory and time. With 1 this is optimistic Adam. It is read
-            at a parameter's first step.
-        foreach: Update parameters by lists (more memory, fewer kernels) or one by one. On a CPU the results are the
-            same bit for bit. On a GPU, lists also rotate and decompose the tensors of one shape together.
-        maximize: Ascend instead of descend.
-        decoupled_weight_decay: Weight decay as in AdamW instead of L2.
-
-    Raises:
-        TypeError: A setting is not a number.
-        ValueError: A setting is out of range.
+        params, lr, betas, eps, weight_decay, foreach, maximize, decoupled_weight_decay: As for Adam.
+        covariance_beta: Decay rate of the covariances, which take the first 20 gradients and then every third.
+        refresh_every_steps: Steps between new bases, which also come before the steps 3, 6 and 11. Only then does the
+            host wait for the device.
+        max_side: Longer dimensions are not rotated, which bounds memory and time. It is read at a parameter's first
+            step.
 
     Example:
         >>> weight = torch.nn.Parameter(torch.zeros(2, 2, dtype=torch.float64))
@@ -137,9 +112,7 @@ class OptimisticSOAP(OptimisticOptimizer):
         tensor([[ 0.0600, -0.0800],
                 [ 0.0800,  0.0600]], dtype=torch.float64)
 
-    Sources:
-        N. Vyas et al., "SOAP: Improving and Stabilizing Shampoo using Adam", arXiv:2409.11321. The optimistic step:
-        C. Daskalakis, A. Ilyas, V. Syrgkanis, H. Zeng, "Training GANs with Optimism", ICLR 2018, arXiv:1711.00141.
+    Source: Vyas et al. 2024, arXiv:2409.11321.
     """
 
     graphs: Graphs | None = None  # replays the steps on a GPU; `DecentralizedGANModule` sets it for a fit

@@ -23,24 +23,17 @@ _DRAWS = 256  # of a random topology, for the mean of W^2
 class Topology(ABC):
     """Who exchanges with whom in each round of gossip, and with which weights.
 
-    In a round, worker i moves towards its neighbours j: ``x_i <- x_i + sum_j W[i, j] (x_j - x_i)``. Rounds are counted
-    from the start of training: with t rounds a step, step k makes the rounds ``k t ... k t + t - 1``.
+    In a round, worker i moves towards its neighbours j: `x_i <- x_i + sum_j W[i, j] (x_j - x_i)`. Rounds are counted
+    from the start of training.
 
-    To write your own, subclass and define `neighbors`. It must be symmetric (j is a neighbour of i exactly when i is
-    one of j) and depend on its arguments only, because every worker asks its own copy. Metropolis weights follow.
-
-    Args:
-        workers: N, at least 1.
+    A subclass defines `neighbors`. Two workers must name each other, and the answer may depend only on the arguments
+    and a common seed.
 
     Attributes:
-        workers: N.
-        members: the numbers of the workers, 0 to N - 1 except in a `MemberTopology`.
+        members: the numbers of the N `workers`, 0 to N - 1 except in a `MemberTopology`.
         name: for tables and logs.
         period: rounds after which the schedule repeats: 1 for a fixed graph, None for random draws.
         settings: which of `"seed"` and `"rounds_per_draw"` the constructor takes; the strategy passes its own.
-
-    Raises:
-        TypeError, ValueError: workers is not a positive integer.
 
     Example:
         >>> class Star(Topology):
@@ -71,11 +64,9 @@ class Topology(ABC):
         return len(self.neighbors(worker, round))
 
     def weights(self, worker: int, round: int = 0) -> dict[int, float]:
-        """W[worker, j] for each neighbour j; by default Metropolis, ``1 / (1 + max(degree_i, degree_j))``.
+        """W[worker, j] for each neighbour j; by default Metropolis, `1 / (1 + max(degree_i, degree_j))`.
 
-        The worker keeps the rest, ``W[i, i] = 1 - sum_j W[i, j]``.
-
-        Source: Xiao, Boyd, Lall, "A scheme for robust distributed sensor fusion based on average consensus", IPSN 2005.
+        Source: Xiao, Boyd and Lall, IPSN 2005.
         """
         neighbors = self.neighbors(worker, round)
         return {other: 1 / (1 + max(len(neighbors), self.degree(other, round))) for other in neighbors}
@@ -127,13 +118,8 @@ class Topology(ABC):
     def rounds_for(self, tolerance: float) -> int:
         """The fewest rounds after which the workers' distance from their mean is this fraction of what it was.
 
-        Exact for the worst start if the schedule repeats, a root mean square for random draws.
-
-        Args:
-            tolerance: in [1e-12, 1).
-
-        Raises:
-            ValueError: the tolerance is out of range, or the workers never agree.
+        It is exact for the worst start if the schedule repeats, and a root mean square for random draws. `tolerance`
+        must be in [1e-12, 1).
         """
         if not 1e-12 <= tolerance < 1:
             raise ValueError(f"tolerance must be in [1e-12, 1), found {tolerance}")

@@ -30,14 +30,14 @@ def build_topology(
     seed: int = 0,
     rounds: int = 1,
 ) -> Topology:
-    """Make the topology that a user describes.
+    """Make the topology that `spec` describes.
 
     Args:
         spec: a name in `TOPOLOGIES`, a `Topology`, a class or function that takes the number of workers, a networkx
             graph with the nodes 0 to N - 1, or an (N, N) mixing matrix.
         workers: N.
-        seed: of random topologies given by name or class, also in a `functools.partial`.
-        rounds: gossip rounds a step, for which a random ring given by name or class keeps its order.
+        seed: of a random topology.
+        rounds: for which a random ring keeps its order.
 
     Raises:
         TypeError: spec is none of these.

@@ -18,14 +18,13 @@ from lightning_decgan.utils.checks import check_integer
 class Ring(Topology):
     """Every worker meets the one before and the one after.
 
-    The cheapest fixed graph and the slowest to agree: its spectral gap is ``(2/3) (1 - cos(2 pi / N))`` from four
-    workers on, about ``13 / N^2``.
+    It is the cheapest fixed graph and the slowest to agree, with a spectral gap of about `13 / N^2`.
 
     Example:
         >>> Ring(5).neighbors(0)
         (1, 4)
 
-    Source: Lian et al., "Can decentralized algorithms outperform centralized algorithms?", NeurIPS 2017.
+    Source: Lian et al., NeurIPS 2017.
     """
 
     name = "ring"
@@ -38,14 +37,13 @@ class Ring(Topology):
 class Exponential(Topology):
     """Every worker meets those 1, 2, 4, 8, ... places away, on both sides.
 
-    About 2 log2(N) neighbours, and a spectral gap that shrinks only with log N.
+    Its spectral gap shrinks only with log N.
 
     Example:
         >>> Exponential(16).neighbors(0)
         (1, 2, 4, 8, 12, 14, 15)
 
-    Source: the symmetric form of the graph in Ying et al., "Exponential graph is provably efficient for decentralized
-    deep training", NeurIPS 2021 (arXiv:2110.13363).
+    Source: Ying et al. 2021, arXiv:2110.13363, in symmetric form.
     """
 
     name = "exponential"
@@ -58,21 +56,14 @@ class Exponential(Topology):
 class Torus(Topology):
     """Workers on a grid whose opposite sides are joined; each meets the next ones in its row and in its column.
 
-    Worker ``r * columns + c`` is at row r, column c. The spectral gap of a square shrinks with 1/N, that of a ring with
-    1/N^2. If N is a prime, there is one row only, which is a ring.
-
-    Args:
-        workers: N.
-        shape: (rows, columns) with rows x columns = N; by default as square as possible.
-
-    Raises:
-        ValueError: the shape does not hold N workers.
+    `shape` is (rows, columns), filled row by row, and by default as square as possible. A square's spectral gap shrinks
+    with 1/N.
 
     Example:
         >>> Torus(12).shape, Torus(12).neighbors(0)
         ((3, 4), (1, 3, 4, 8))
 
-    Source: Xiao, Boyd, "Fast linear iterations for distributed averaging", Systems & Control Letters 2004.
+    Source: Xiao and Boyd, Systems & Control Letters 2004.
     """
 
     name = "torus"
@@ -96,19 +87,13 @@ class Torus(Topology):
 class Hypercube(Topology):
     """Every worker meets those whose number differs from its own in one bit.
 
-    log2(N) neighbours, and a spectral gap of ``2 / (1 + log2 N)``.
-
-    Args:
-        workers: N, a power of two.
-
-    Raises:
-        ValueError: N is no power of two.
+    N must be a power of two. The spectral gap is `2 / (1 + log2 N)`.
 
     Example:
         >>> Hypercube(8).neighbors(5)
         (1, 4, 7)
 
-    Source: Cybenko, "Dynamic load balancing for distributed memory multiprocessors", J. Parallel Distrib. Comput. 1989.
+    Source: Cybenko, J. Parallel Distrib. Comput. 1989.
     """
 
     name = "hypercube"
@@ -149,8 +134,7 @@ class Complete(Topology):
 class OnePeerExponential(Topology):
     """Every worker meets one other a round, twice as far away each time: the exact mean after log2(N) rounds.
 
-    In round r worker i meets ``i XOR 2^k`` with ``k = r mod ceil(log2 N)``, and both take the mean of the two. If N is
-    no power of two, a worker whose partner does not exist sits out, and the schedule converges without being exact.
+    If N is no power of two, some workers sit rounds out, and the mean is only approached.
 
     Example:
         >>> topology = OnePeerExponential(8)
@@ -159,8 +143,7 @@ class OnePeerExponential(Topology):
         >>> topology.rounds_for(1e-9)
         3
 
-    Source: the symmetric form of the one-peer exponential graph in Ying et al., NeurIPS 2021 (arXiv:2110.13363); the
-    "dimension exchange" of Cybenko 1989.
+    Source: Ying et al. 2021, arXiv:2110.13363, in symmetric form.
     """
 
     name = "one_peer_exponential"
@@ -178,12 +161,7 @@ class OnePeerExponential(Topology):
 class RandomMatching(Topology):
     """All workers in random pairs, new ones every round; one sits out if N is odd.
 
-    The consensus rate is ``sqrt((N - 2) / (2 (N - 1)))`` for even N and ``sqrt(1/2)`` for odd N > 1: one message halves
-    the squared disagreement, however many workers there are.
-
-    Args:
-        workers: N.
-        seed: of the draws, the same on every worker.
+    A round about halves the squared disagreement, for any N. `seed` must be the same on every worker.
 
     Example:
         >>> topology = RandomMatching(6, seed=1)
@@ -191,7 +169,7 @@ class RandomMatching(Topology):
         >>> topology.neighbors(partner, round=7)
         (0,)
 
-    Source: Boyd, Ghosh, Prabhakar, Shah, "Randomized gossip algorithms", IEEE Trans. Inf. Theory 2006.
+    Source: Boyd et al., IEEE Trans. Inf. Theory 2006.
     """
 
     name = "random_matching"
@@ -214,12 +192,9 @@ class RandomMatching(Topology):
 
 
 class RandomRing(Topology):
-    """A ring in a random order, drawn anew every few rounds: the random neighbours of Rand-DP-OAdam.
+    """A ring in a random order, drawn anew after `rounds_per_draw` rounds. The strategy draws one for each step.
 
-    Args:
-        workers: N.
-        seed: of the draws, the same on every worker.
-        rounds_per_draw: rounds for which a ring is kept; the strategy keeps it for a step.
+    `seed` must be the same on every worker.
 
     Example:
         >>> topology = RandomRing(100, seed=3, rounds_per_draw=2)
@@ -228,8 +203,7 @@ class RandomRing(Topology):
         >>> round(topology.consensus_rate(), 2)   # Ring(100) has 0.9987
         0.69
 
-    Source: Liu et al., "A decentralized parallel algorithm for training generative adversarial nets", NeurIPS 2020
-    (arXiv:1910.12999), which does not say how neighbours are drawn.
+    Source: Rand-DP-OAdam of Liu et al. 2020, arXiv:1910.12999, which does not say how neighbours are drawn.
     """
 
     name = "random_ring"

@@ -39,12 +39,11 @@ class DCGANGenerator(ImageGenerator):
         latent_dim: Length of a latent vector.
         channels: Channels of an image.
         image_size: Height and width of an image, 8 or more.
+        num_classes: The number of classes; with None, the network is called without labels.
         width: Channels of the feature maps at full size; they double with each halving of the size, up to 16 times.
         norm: Batch normalisation after each layer but the last.
-        num_classes: Classes of the batch normalisation, which is conditional then; None: called without classes.
-        resize: Double the size by repeating pixels and a convolution of 3 x 3, which draws no checkerboard pattern.
-        modulate: Let the latent and the class scale and shift the channels after each layer but the last
-            (self-modulation, arXiv:1810.01365). The images then vary more in their colours.
+        resize: Double the size by repeating pixels, which draws no checkerboard pattern.
+        modulate: Let the latent and the class scale and shift the channels (arXiv:1810.01365). Colours then vary more.
 
     Example:
         >>> DCGANGenerator(latent_dim=16, channels=3, image_size=28)(torch.randn(2, 16)).shape
@@ -96,15 +95,12 @@ class DCGANGenerator(ImageGenerator):
 
 
 class DCGANDiscriminator(ImageDiscriminator):
-    """Images to logits by strided convolutions and leaky rectifiers (slope 0.2).
+    """Images to logits by strided convolutions.
 
     Args:
-        channels: Channels of an image.
-        image_size: Height and width of an image, 8 or more.
-        width: Channels of the feature maps at full size; they double with each halving of the size, up to 16 times.
-        norm: Batch normalisation after each strided convolution. Not together with a gradient penalty.
-        spectral_norm: Divide each weight by its largest singular value (Miyato et al. 2018, arXiv:1802.05957).
-        num_classes: Classes of the projection; None: called without classes.
+        channels, image_size, width, num_classes: As for :class:`DCGANGenerator`.
+        norm: Use batch normalisation. Do not combine it with a gradient penalty.
+        spectral_norm: Use spectral normalization (arXiv:1802.05957).
 
     Example:
         >>> DCGANDiscriminator(channels=3, image_size=28)(torch.randn(2, 3, 28, 28)).shape

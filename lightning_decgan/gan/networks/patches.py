@@ -29,14 +29,11 @@ _GAIN, _PATCH_GAIN = 4.0, 16.0
 class PatchDiscriminator(ImageDiscriminator):
     """Images to logits ``(n, heads, positions)`` by convolutions with spectral normalization, for the hinge loss.
 
-    The first head sees the whole image and its class, and repeats its logit for each position. Each of the last three
-    convolutions has a further head, which gives a logit for each position in a grid of 4 x 4 to 7 x 7.
+    The first head judges the whole image and its class, and the others judge patches.
 
     Args:
-        channels: Channels of an image.
-        image_size: Height and width of an image, 8 or more.
-        width: The convolutions have 2, 4, 8 and then 16 times this many channels. Each halves the size.
-        num_classes: Classes of the projection; None: called without classes.
+        channels, image_size, num_classes: As for ``DCGANGenerator``.
+        width: The convolutions have 2 to 16 times this many channels.
 
     Example:
         >>> PatchDiscriminator(channels=3, image_size=64)(torch.randn(2, 3, 64, 64)).shape

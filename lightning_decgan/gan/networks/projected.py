@@ -24,24 +24,18 @@ _LEAST_SIZE = 64  # smaller images are enlarged: the last maps are a 16th of it
 
 
 class ProjectedDiscriminator(nn.Module):
-    """Images to four logits each, ``(n, 4)``: one of the pixels, and one of each of three stages of a ResNet-18.
+    """Images to logits ``(n, 4)``: one for the pixels, and three for the features of a frozen ResNet-18.
 
-    The ResNet is no part of the module, so it is neither sent to other workers nor saved. It is read at the first
-    call: drawing images from a checkpoint does not need it. Workers whose ResNets differ are refused.
+    The ResNet is neither sent nor saved, and sampling does not need it. Workers whose ResNets differ are refused.
 
     Args:
-        channels: Channels of an image, 1 or 3.
-        image_size: Height and width of an image, 8 or more.
-        width: The networks that judge the features are twice as wide. Without ``pixel_width``, a DCGAN of this
-            width judges the pixels.
-        num_classes: Classes of the projections; None: called without classes.
+        channels, image_size, num_classes: As for ``DCGANGenerator``, with 1 or 3 channels.
+        width: That of the DCGAN that judges the pixels. The features' judges are twice as wide.
         weights: A ``.safetensors`` file with a ResNet-18 in timm's or torchvision's names. None downloads
-            ``timm/resnet18.a1_in1k`` (47 MB) once from the Hugging Face hub, under Apache 2.0.
-        patches: Judge as the paper does: the features are mixed at random, and each judge gives a logit for each of
-            at least 4 x 4 places. The result is then ``(n, 4, places)``. With classes, give ``pixel_width``.
-        pixel_width: Judge the pixels by a :class:`PatchDiscriminator` of this width, which alone is told the classes.
-            The ResNet's features say little about colours, and against a weaker judge of the pixels the generator drops
-            the rare ones. An image's logits are then in one row: 112 at 64 pixels with ``patches``.
+            ``timm/resnet18.a1_in1k``.
+        patches: Judge patches, as the paper does, with logits ``(n, 4, places)``. With classes, give ``pixel_width``.
+        pixel_width: Judge the pixels by a :class:`PatchDiscriminator` of this width, which keeps the generator from
+            dropping rare colours. An image's logits are then in one row.
 
     Example:
         >>> ProjectedDiscriminator(channels=3, image_size=64)(torch.randn(2, 3, 64, 64)).shape  # doctest: +SKIP

@@ -40,21 +40,16 @@ GAIN = math.sqrt(2 / (1 + SLOPE**2))
 
 
 class R3GANGenerator(ImageGenerator):
-    """Latents to images.
+    """R3GAN's residual generator.
 
     Args:
-        latent_dim: Length of a latent vector.
-        channels: Channels of an image.
-        image_size: Height and width of an image, 8 or more.
+        latent_dim, channels, image_size, num_classes: As for ``DCGANGenerator``.
         width: Channels of the feature maps at full size; they double with each halving of the size, up to
             ``max_width``. None: as published, ``max_width`` up to 32 pixels, half of it at 64, a quarter at 128.
-        max_width: The most channels of a feature map.
         blocks: Residual blocks at each size.
-        num_classes: Classes, whose embedding is appended to the latent; None: called without classes.
 
     Example:
-        >>> generator = R3GANGenerator(image_size=64, width=8, num_classes=10)
-        >>> generator(torch.randn(2, 64), torch.tensor([3, 7])).shape
+        >>> R3GANGenerator(image_size=64, width=8, num_classes=10)(torch.randn(2, 64), torch.tensor([3, 7])).shape
         torch.Size([2, 3, 64, 64])
     """
 
@@ -84,19 +79,10 @@ class R3GANGenerator(ImageGenerator):
 
 
 class R3GANDiscriminator(ImageDiscriminator):
-    """Images to logits; it treats samples independently of each other.
-
-    Args:
-        channels: Channels of an image.
-        image_size: Height and width of an image, 8 or more.
-        width: Channels of the feature maps at full size, as for :class:`R3GANGenerator`.
-        max_width: The most channels of a feature map.
-        blocks: Residual blocks at each size.
-        num_classes: Classes of the projection; None: called without classes.
+    """R3GAN's discriminator, with the arguments of :class:`R3GANGenerator`.
 
     Example:
-        >>> discriminator = R3GANDiscriminator(image_size=64, width=8, num_classes=10)
-        >>> discriminator(torch.randn(2, 3, 64, 64), torch.tensor([3, 7])).shape
+        >>> R3GANDiscriminator(image_size=64, width=8)(torch.randn(2, 3, 64, 64)).shape
         torch.Size([2])
     """
 

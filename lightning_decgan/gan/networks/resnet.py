@@ -47,19 +47,15 @@ DISCRIMINATORS = {
 
 
 class ResNetGenerator(ImageGenerator):
-    """Latents to images by residual blocks with batch normalisation.
+    """Latents to images of 32, 48 or 64 pixels, by residual blocks with batch normalisation.
 
     Args:
-        latent_dim: Length of a latent vector.
-        channels: Channels of an image.
-        image_size: Height and width of an image: 32, 48 or 64.
-        width: Channels of the feature maps at full size; at 48 and 64 pixels there are twice as many with each halving
-            of the size. None: as published, 128 at 32 pixels (256 with spectral normalisation), otherwise 64.
-        num_classes: Classes of the conditional batch normalisation; None: called without classes.
+        latent_dim, channels, num_classes: As for ``DCGANGenerator``.
+        width: Channels at full size. None: as published, 128 at 32 pixels (256 with spectral normalisation), otherwise
+            64.
 
     Example:
-        >>> generator = ResNetGenerator(image_size=48, width=2, num_classes=10)
-        >>> generator(torch.randn(2, 128), torch.tensor([3, 7])).shape
+        >>> ResNetGenerator(image_size=48, width=2, num_classes=10)(torch.randn(2, 128), torch.tensor([3, 7])).shape
         torch.Size([2, 3, 48, 48])
     """
 
@@ -78,20 +74,16 @@ class ResNetGenerator(ImageGenerator):
 
 
 class ResNetDiscriminator(ImageDiscriminator):
-    """Images to logits by residual blocks; it treats samples independently of each other.
+    """Images of 32, 48 or 64 pixels to logits, by residual blocks.
 
     Args:
-        channels: Channels of an image.
-        image_size: Height and width of an image: 32, 48 or 64.
-        width: Channels of the first feature maps; at 48 and 64 pixels they double with each block. None: as published,
-            128 at 32 pixels, otherwise 64.
-        norm: None, ``"layer"`` (over channels and places of a sample, as in WGAN-GP) or ``"spectral"``.
-        pooling: ``"sum"`` over the last map's places, as for spectral normalisation, or ``"mean"``, as in WGAN-GP.
-        num_classes: Classes of the projection; None: called without classes.
+        channels, num_classes: As for ``DCGANGenerator``.
+        width: Channels of the first feature maps. None: 128 at 32 pixels, otherwise 64.
+        norm: None, ``"layer"`` (as in WGAN-GP) or ``"spectral"``.
+        pooling: ``"sum"``, as for spectral normalisation, or ``"mean"``, as in WGAN-GP.
 
     Example:
-        >>> discriminator = ResNetDiscriminator(image_size=48, width=2, norm="spectral", num_classes=10)
-        >>> discriminator(torch.randn(2, 3, 48, 48), torch.tensor([3, 7])).shape
+        >>> ResNetDiscriminator(image_size=48, width=2, norm="spectral")(torch.randn(2, 3, 48, 48)).shape
         torch.Size([2])
     """
 

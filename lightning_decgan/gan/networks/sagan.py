@@ -19,15 +19,11 @@ ATTENTION_SIZES = {32: 16, 64: 32, 128: 32}
 
 
 class SAGANGenerator(ImageGenerator):
-    """Latents to images by residual blocks with batch normalisation and self-attention.
+    """Latents to images of 32, 64 or 128 pixels, by residual blocks with batch normalisation and self-attention.
 
     Args:
-        latent_dim: Length of a latent vector.
-        channels: Channels of an image.
-        image_size: Height and width of an image: 32, 64 or 128.
-        width: Channels of the feature maps at full size; at 64 and 128 pixels there are twice as many with each halving
-            of the size (up to 16 times). None: 256 at 32 pixels, otherwise 64.
-        num_classes: Classes of the conditional batch normalisation; None: called without classes.
+        latent_dim, channels, num_classes: As for ``DCGANGenerator``.
+        width: Channels at full size. None: 256 at 32 pixels, otherwise 64.
         attention_size: Size of the feature maps with self-attention, one of 8, 16, ... ``image_size``. None: 16 at 32
             pixels, otherwise 32.
 
@@ -56,16 +52,12 @@ class SAGANGenerator(ImageGenerator):
 
 
 class SAGANDiscriminator(ImageDiscriminator):
-    """Images to logits by residual blocks with self-attention; it treats samples independently of each other.
+    """Images of 32, 64 or 128 pixels to logits, by residual blocks with self-attention.
 
     Args:
-        channels: Channels of an image.
-        image_size: Height and width of an image: 32, 64 or 128.
-        width: Channels of the first feature maps; at 64 and 128 pixels they double with each block (up to 16 times).
-            None: 128 at 32 pixels, otherwise 64.
-        num_classes: Classes of the projection; None: called without classes.
-        attention_size: Size of the feature maps with self-attention: ``image_size`` halved once or more often. None: 16
-            at 32 pixels, otherwise 32.
+        channels, num_classes: As for ``DCGANGenerator``.
+        width: Channels of the first feature maps. None: 128 at 32 pixels, otherwise 64.
+        attention_size: As for :class:`SAGANGenerator`, but below ``image_size``.
 
     Example:
         >>> import torch

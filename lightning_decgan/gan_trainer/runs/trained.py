@@ -221,20 +221,19 @@ def version_advice(checkpoint: Mapping[str, Any]) -> str:
 
 
 def load_generator(run: str | Path = SMALL_GENERATOR, *, trust_targets: bool = False) -> nn.Module:
-    """The averaged generator of a run of `decgan train`, ready to draw.
+    """Load the averaged generator of a run of `decgan train`, in evaluation mode.
 
     Args:
         run: the run's folder, a checkpoint, or a `.ckpt` of `decgan export`; by default a small generator of clothes.
-        trust_targets: make classes of any package that the checkpoint names.
+        trust_targets: allow classes of any package that the checkpoint names.
 
     Returns:
-        A module in evaluation mode: latents ``(n, latent_dim)`` and, where it has ``num_classes``, classes ``(n,)`` to
-        images ``(n, C, H, W)`` in [-1, 1]. Its ``class_names`` lists the classes by their numbers. That of
-        `decgan run train FOLDER` has ``class_shares`` too: how often to draw each class, so that the sites have their
-        proportions. Called without classes, it draws them so.
+        A module that maps latents and, if it has ``num_classes``, classes to images in [-1, 1]. ``class_names`` names
+        the classes. After `decgan run train FOLDER`, ``class_shares`` gives the sites' proportions, in which it draws
+        if it is called without classes.
 
     Raises:
-        UsageError: as `load_trained`.
+        UsageError: the run cannot be loaded.
 
     Example:
         >>> generator = load_generator()
