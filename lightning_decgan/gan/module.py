@@ -97,7 +97,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         penalty: A name of :data:`~lightning_decgan.gan.penalties.PENALTIES`, a callable
             ``(discriminator, real, fake) -> scalar``, a :class:`~lightning_decgan.gan.penalties.LazyPenalty`, or a list
             of these.
-        penalty_weight, penalty_every_steps: As in ``LazyPenalty``.
+        penalty_weight, penalty_every_steps: The penalty's weight and interval, as in ``LazyPenalty``.
         augment: A policy of :class:`~lightning_decgan.gan.augment.DiffAugment`, or a differentiable callable.
         mirror: Flip half of the real images from left to right. Leave it off for letters and the like.
         optimizer: A callable ``(params, lr=...) -> torch.optim.Optimizer``, or the name of a class in
@@ -119,7 +119,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         keep_memory: Do what the callback ``KeepMemory`` does.
         compile_networks: Use ``torch.compile``, which takes a minute or more at the start.
         cuda_graphs: On an NVIDIA GPU, replay the step from CUDA graphs. None does so only if networks, losses and
-            augmentation are this package's. With True, the Python code of yours runs only in the first few steps, so it
+            augmentation are this package's. With True, your own Python code runs only in the first few steps, so it
             must do the same in each, and must not wait for the GPU.
 
     Attributes:

@@ -88,6 +88,7 @@ class OptimisticSOAP(OptimisticOptimizer):
 
     `Q_L` and `Q_R` hold the eigenvectors of moving averages of `G G^T` and `G^T G`. A convolution has a third basis,
     for the positions in its kernel. Vectors, such as biases, get the steps of :class:`OptimisticAdam`.
+    A hat marks Adam's bias correction.
 
     The state has two numbers for each weight, three with momentum, and `2 n^2` for each rotated dimension of length
     `n`. Under TF32 or half precision it has one more for each weight, to damp directions whose gradients are rounding
