@@ -186,7 +186,7 @@ def _layers(millions: int) -> torch.nn.ParameterList:
 
 
 def _leave(node: Node) -> None:
-    node.engine.peers.collectives.gather_values("the end of the benchmark", None)
+    node.engine._peers.collectives.gather_values("the end of the benchmark", None)
     node.engine.release()  # without a last mean
 
 
@@ -200,7 +200,7 @@ def _gossip(millions: int) -> Result:
             time.sleep(STEP_SECONDS)
             optimizer.step()
             node.step()
-        return time.perf_counter(), node.engine.gossiper.totals.bytes_sent
+        return time.perf_counter(), node.engine._gossiper.totals.bytes_sent
 
     before = train(WARM_SECONDS)
     with ThreadPoolExecutor(1) as thread:

@@ -313,7 +313,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         """Run a backward pass. A group is formed after the first one, whose gradients it then averages."""
         super().backward(*args, **kwargs)
         if self._driver is None and self._loop.optimizers() and self._may_have_group:
-            gradients = self._begin().engine.gradients
+            gradients = self._begin().engine._gradients
             for optimizer in self._loop.optimizers():
                 gradients.complete(optimizer, is_step=False)
 
@@ -328,7 +328,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         if not (enabled and self._may_have_group and self._loop.optimizers()):
             return nullcontext()
         module = getattr(module, "_orig_mod", module)  # Fabric may have compiled it again
-        return self._begin().engine.gradients.sync.no_sync(module)
+        return self._begin().engine._gradients.sync.no_sync(module)
 
     @override
     def optimizer_step(self, optimizer: Any, **kwargs: Any) -> Any:
@@ -381,7 +381,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         self._peers.begin_session()
         plan = replace(self.settings.plan, has_own_counts=self.settings.pace == "equal" and not reads_progress)
         driver = self._driver = LoopDriver(self._loop, self._peers, self.settings, self._same_start, plan)
-        driver.engine.replicas.scaler = getattr(self.precision, "scaler", None)
+        driver.engine._replicas.scaler = getattr(self.precision, "scaler", None)
         DecentralizedGossipStrategy._gossiping = self
         # Fabric has no hook for the end of training. `atexit` would run too late, because Python first waits for the
         # gossip thread.
@@ -398,8 +398,8 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
             counts = [count + 1 if count == steps - 1 else count for count in self._loop.batch_record().schedules]
             move_schedules(self._loop.schedulers, [], BatchRecord(schedules=counts))
         self._seed(driver.engine, is_late)
-        if not reads_progress and driver.engine.slow_machine.advice:
-            driver.engine.slow_machine.advice += ". The loop must then count by fabric.strategy.progress"
+        if not reads_progress and driver.engine._slow_machine.advice:
+            driver.engine._slow_machine.advice += ". The loop must then count by fabric.strategy.progress"
         return driver
 
     def _refuse_if_late(self, peers: Peers) -> None:
@@ -409,9 +409,9 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
     def _seed(self, engine: Engine, is_late: bool) -> None:
         """Leave the script's seeds as DDP would, unless workers skip steps: then seed them as a `Node` does."""
         if self.settings.pace == "own":
-            draw_own_random_numbers(engine.peers.mesh.worker, engine.steps)
+            draw_own_random_numbers(engine._peers.mesh.worker, engine.steps)
             return
-        draws = self._draws = RandomNumbers(engine.peers, engine.gossiper.vector.device)
+        draws = self._draws = RandomNumbers(engine._peers, engine._gossiper.vector.device)
         draws.mention_same_noise("call torch.manual_seed(seed + fabric.global_rank) after fabric.setup")
         draws.begin()
         if is_late:
@@ -482,7 +482,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
             return
         error = getattr(sys, "last_value", None)
         if isinstance(error, Exception) and not isinstance(error, PeerError) and not self.settings.plan.may_join:
-            self._driver.engine.peers.mesh.fail(describe_error(error, self._driver.engine.sites.is_private))
+            self._driver.engine._peers.mesh.fail(describe_error(error, self._driver.engine._sites.is_private))
         self._end(is_over=error is None)
 
 

@@ -84,12 +84,12 @@ class Node:
     @property
     def rank(self) -> int:
         """This worker's rank among the present workers; rank 0 should log and save. It changes only in `step`."""
-        return self.engine.peers.world.rank
+        return self.engine._peers.world.rank
 
     @property
     def world_size(self) -> int:
         """How many workers take part. It changes only in `step`."""
-        return self.engine.peers.world.size
+        return self.engine._peers.world.size
 
     def step(self, samples: int = 1) -> None:
         """Gossip, and begin the next step. Call this after each batch, when all optimizers have stepped.
@@ -121,11 +121,11 @@ class Node:
 
         The result holds only tensors and plain values. The tensors are not copied, so further training changes them.
         """
-        self.engine.launcher.journal.add(Note.STATE_TAKEN, text=str(self.engine.steps))
-        gossip = self.engine.exchanges.state_dict() if self.engine.settings.plan.has_shards else None
+        self.engine._launcher.journal.add(Note.STATE_TAKEN, text=str(self.engine.steps))
+        gossip = self.engine._exchanges.state_dict() if self.engine._settings.plan.has_shards else None
         return {
             **self._loop.state_dict(),
-            "worker": self.engine.peers.mesh.worker,
+            "worker": self.engine._peers.mesh.worker,
             "workers": self.world_size,
             "gossip": gossip,
         }
@@ -136,18 +136,18 @@ class Node:
         A worker that has joined a run in progress has received a newer state, and takes only what stays at its site.
         """
         if self._has_joined:
-            self.engine.sharing.load_own_part(state["state_dict"])
+            self.engine._sharing.load_own_part(state["state_dict"])
             self._loop.lacking = []
             return
         self._loop.load_state_dict(state)
         self._same_start.tell(self._loop.optimizers(), self._loop.steps)
         # The gossip is resumed only if every worker has got its own state, from a run of the same size.
-        worker = self.engine.peers.mesh.worker
+        worker = self.engine._peers.mesh.worker
         is_own_state = state["gossip"] and (state["worker"], state["workers"]) == (worker, self.world_size)
-        if all(self.engine.peers.collectives.gather_values("load_state_dict", bool(is_own_state)).values()):
-            self.engine.exchanges.resume(state["gossip"])
+        if all(self.engine._peers.collectives.gather_values("load_state_dict", bool(is_own_state)).values()):
+            self.engine._exchanges.resume(state["gossip"])
         else:
-            self.engine.gossiper.exchange.begin_outer_step()
+            self.engine._gossiper.exchange.begin_outer_step()
         self._driver.begin_step()
         self._numbers.follow_resume()
 
@@ -157,7 +157,7 @@ class Node:
             self._driver.wait_for_group()
             self.engine.end()
             self.average()
-            self.engine.drift.see_end(self.engine.steps)
+            self.engine._drift.see_end(self.engine.steps)
         finally:
             self._release()
 
@@ -172,5 +172,5 @@ class Node:
         if error is None:
             self.close()
         else:
-            self.engine.peers.mesh.error_name = name_of_failure(error)
+            self.engine._peers.mesh.error_name = name_of_failure(error)
             self._release()

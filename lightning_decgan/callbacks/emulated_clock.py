@@ -89,7 +89,7 @@ class EmulatedClock(Callback):
         assert strategy.engine is not None
         self.line.delays_swaps = not strategy.settings.plan.in_rounds
         strategy.peers.mesh.line = self.line
-        strategy.engine.gossiper.emulated_step_seconds = self.line.step_seconds
+        strategy.engine._gossiper.emulated_step_seconds = self.line.step_seconds
         self._counted = _gossip_counts(strategy)
 
     def _gossip_seconds(self, strategy: DecentralizedGossipStrategy) -> float:
@@ -109,4 +109,4 @@ def _line_of(strategy: Any) -> EmulatedLine | None:
 
 def _gossip_counts(strategy: DecentralizedGossipStrategy) -> tuple[float, int, int]:
     assert strategy.engine is not None
-    return strategy.engine.recorder.core_seconds, strategy.totals.bytes_sent, strategy.totals.rounds
+    return strategy.engine._recorder.core_seconds, strategy.totals.bytes_sent, strategy.totals.rounds

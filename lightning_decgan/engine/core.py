@@ -42,7 +42,7 @@ from lightning_decgan.engine.costs import Recorder, SlowMachine, explain_lockste
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.engine.gradients import Gradients
 from lightning_decgan.engine.influence import Influence
-from lightning_decgan.engine.joiner import Joiner
+from lightning_decgan.engine.joiner import EngineParts, Joiner
 from lightning_decgan.engine.mixing import Mixer
 from lightning_decgan.engine.replicas import Replicas
 from lightning_decgan.engine.same_start import SameStart
@@ -107,34 +107,34 @@ class Engine:
         interrupt: Callable[[], None] = lambda: None,
         same_start: SameStart | None = None,
     ) -> None:
-        self.peers = peers
-        self.settings = settings
+        self._peers = peers
+        self._settings = settings
         self._training = training
         self.plan = plan or settings.plan
-        self.interrupt = interrupt
-        self.same_start = same_start
-        self.launcher = current_launcher()
+        self._interrupt = interrupt
+        self._same_start = same_start
+        self._launcher = current_launcher()
         mesh, world, collectives, swaps = peers
         module = training.modules()[0]
 
         # What is reported to the user.
         self.events = EventLog(mesh.worker, is_follower=lambda: not self.group.is_leader, label=mesh.label)
-        self.recorder = Recorder(mesh, self.events)
-        self.drift = Drift(self.events, has_sites=lambda: bool(self.correction.share))
+        self._recorder = Recorder(mesh, self.events)
+        self._drift = Drift(self.events, has_sites=lambda: bool(self._correction.share))
         self._isolation = Isolation(peers, self.events, settings.gossip_every)
         self._stall_warning = StallWarning(mesh, settings, self.events)
-        self.slow_machine = SlowMachine(mesh, self.events, speaks=lambda: self.sites.is_first_of_machine)
+        self._slow_machine = SlowMachine(mesh, self.events, speaks=lambda: self._sites.is_first_of_machine)
 
         # Who takes part, and how far each has come.
-        self.sites = Sites(peers, settings)
+        self._sites = Sites(peers, settings)
         self.group = Group(collectives, interrupt)
         mesh.note(group=None)
-        self.roster = Roster(mesh, self.events, self.sites.among)
+        self.roster = Roster(mesh, self.events, self._sites.among)
         self._influence = Influence(peers, settings, self.group, self.roster)
         self.clock = Clock(mesh, is_shared=False)
-        self.pacing = Pacing(peers, self.clock, self.roster)
-        self.freshness = Freshness()
-        self._freshness_watch = FreshnessWatch(self.freshness, mesh, self.roster, self.events, settings.gossip_every)
+        self._pacing = Pacing(peers, self.clock, self.roster)
+        self._freshness = Freshness()
+        self._freshness_watch = FreshnessWatch(self._freshness, mesh, self.roster, self.events, settings.gossip_every)
         self._batches_with_collectives = 0  # counts consecutive batches only
         self._has_corrected = False
         self._steps_before_batch = 0
@@ -142,101 +142,118 @@ class Engine:
         self._steps_at_failure: dict[int, int] = {}  # how far the run was when the script of each worker failed
 
         # The model, and what moves it.
-        self.sharing = self.sites.sharing(module)
-        self.consensus = Consensus(training.modules, self.sites.sharing_in_training(module).kept_buffers)
+        self._sharing = self._sites.sharing(module)
+        self.consensus = Consensus(training.modules, self._sites.sharing_in_training(module).kept_buffers)
         declared_power = getattr(module, "gossip_lr_power", lambda optimizer: None)
         scale = LearningRateScale(settings.lr_scale, lambda: world.is_first, declared_power)
-        self.optimizers = Optimizers(module, training.optimizers, scale, self._before_update)
-        self.gradients = Gradients(self.group, module, lambda: self.optimizers.is_training)
+        self._optimizers = Optimizers(module, training.optimizers, scale, self._before_update)
+        self._gradients = Gradients(self.group, module, lambda: self._optimizers.is_training)
         # The layout must not change when a site joins.
-        fixed_sharing = self.sharing.between_sites(settings.data == "own")
-        self._layout = Layout(module, self.optimizers, settings.buffers, fixed_sharing, trained)
+        fixed_sharing = self._sharing.between_sites(settings.data == "own")
+        self._layout = Layout(module, self._optimizers, settings.buffers, fixed_sharing, trained)
         try:
-            self.exchanges = Exchanges(
+            self._exchanges = Exchanges(
                 training,
                 peers,
                 settings,
                 layout=self._layout,
                 group=self.group,
                 roster=self.roster,
-                freshness=self.freshness,
-                optimizers=self.optimizers,
-                drift=self.drift,
-                recorder=self.recorder,
+                freshness=self._freshness,
+                optimizers=self._optimizers,
+                drift=self._drift,
+                recorder=self._recorder,
             )
-            self.gossiper = self.exchanges.gossiper
-            self.correction = self.exchanges.correction
-            self.optimizers.before_clipping = self.correction.lend
+            self._gossiper = self._exchanges.gossiper
+            self._correction = self._exchanges.correction
+            self._optimizers.before_clipping = self._correction.lend
             self._about = self._compare_workers(module)
         except BaseException:
-            self.optimizers.close()
+            self._optimizers.close()
             self._layout.trained.close()
             raise
-        self.replicas = Replicas(self.group, self.gradients, self.exchanges, self.optimizers, self.freshness)
-        self._mixer = Mixer(self.exchanges, self.optimizers, self.group, self.replicas)
-        self.averager = Averager(
+        self._replicas = Replicas(self.group, self._gradients, self._exchanges, self._optimizers, self._freshness)
+        self._mixer = Mixer(self._exchanges, self._optimizers, self.group, self._replicas)
+        self._averager = Averager(
             self.consensus,
             peers,
             settings,
-            exchanges=self.exchanges,
+            exchanges=self._exchanges,
             group=self.group,
             roster=self.roster,
-            pacing=self.pacing,
+            pacing=self._pacing,
             freshness_watch=self._freshness_watch,
-            drift=self.drift,
+            drift=self._drift,
         )
-        self.broadcasts = Broadcasts(module, peers, self.sites, self._layout, self.group, self.roster)
-        self.consensus.broadcasts = self.broadcasts
-        self.joiner = Joiner(self, training, self._freshness_watch)
+        self._broadcasts = Broadcasts(module, peers, self._sites, self._layout, self.group, self.roster)
+        self.consensus.broadcasts = self._broadcasts
+        parts = EngineParts(
+            peers=peers,
+            sharing=self._sharing,
+            clock=self.clock,
+            consensus=self.consensus,
+            events=self.events,
+            exchanges=self._exchanges,
+            freshness=self._freshness,
+            gossiper=self._gossiper,
+            group=self.group,
+            pacing=self._pacing,
+            replicas=self._replicas,
+            roster=self.roster,
+            interrupt=interrupt,
+            publish_status=self._publish_status,
+            watch_updates=self._watch_updates,
+        )
+        self._joiner = Joiner(parts, training, self._freshness_watch)
 
         collectives.outlive_losses = self.plan.outlives_losses
         collectives.only_root_waits = self.plan.only_root_waits
         collectives.before = self._before_collective
-        collectives.after = self.gossiper.go_on
+        collectives.after = self._gossiper.go_on
         swaps.open(settings.plan.in_rounds)
 
     def _compare_workers(self, module: Module) -> dict[str, Any]:
         """Raise an error if the workers differ; returns the description with which a joining worker compares itself."""
         training = self._training
-        settings = self.settings
+        settings = self._settings
         layers = dict(module.named_modules(prefix="self"))
         lines = [
-            *self.sites.describe_module(module),
+            *self._sites.describe_module(module),
             *self._layout.describe(),
-            f"topology: {self.exchanges.topology.describe()}",
+            f"topology: {self._exchanges.topology.describe()}",
             *settings.describe(),
             *training.describe(),
-            *consistency.declared_texts(layers, self.sharing.between_sites(settings.data == "own")),
+            *consistency.declared_texts(layers, self._sharing.between_sites(settings.data == "own")),
             *(f"optimizer {type(optimizer).__name__}" for optimizer in training.optimizers()),
         ]
         code_digests = {}
         if settings.plan.may_join:
             code_digests = consistency.digest_code(module)
-        consistency.compare_workers(self.peers.collectives, lines, code_digests)
-        self.peers.mesh.tell(work=consistency.digest_lines(lines))
+        consistency.compare_workers(self._peers.collectives, lines, code_digests)
+        self._peers.mesh.tell(work=consistency.digest_lines(lines))
         return {"description": lines, "code": code_digests}
 
     @property
     def steps(self) -> int:
         """The number of steps that the run has done, including those that this worker has skipped."""
-        return self.gossiper.totals.steps
+        return self._gossiper.totals.steps
 
     def move_to(self, steps: int) -> None:
         """Set the number of steps, as after a skip, a join or a resume. Otherwise only `Gossiper.step` changes it."""
-        self.gossiper.totals.steps = steps
+        self._gossiper.totals.steps = steps
 
     def form_group(self, scaler: Any = None) -> None:
         """Form this worker's group. Call this when it has described its data, and before it resumes or begins.
 
         `scaler` is the program's `GradScaler`, if it has one.
         """
-        self.replicas.scaler = scaler
-        grouping = Grouping(self.peers, self.settings, self.sites, self.gossiper.vector.device)
+        self._replicas.scaler = scaler
+        grouping = Grouping(self._peers, self._settings, self._sites, self._gossiper.vector.device)
         on_machine, on_device = grouping.form(self.group)
         self.roster.follow_groups()
-        self.optimizers.gets_increments = self.plan.may_join or self.group.size < len(self.peers.world.workers)
-        self.exchanges.follow_group(on_machine, on_device)
-        self.gradients.watch_parameters()
+        self._optimizers.gets_increments = self.plan.may_join or self.group.size < len(self._peers.world.workers)
+        self._exchanges.follow_group(on_machine, on_device)
+        self._gradients.watch_parameters()
 
     def allow_skipping(self) -> None:
         """Let slower workers skip steps, because the program has declared that harmless. Call this before `begin`."""
@@ -249,76 +266,76 @@ class Engine:
             is_resumed: whether the gossip has been restored from a checkpoint.
             may_end_apart: whether workers may end an epoch after different steps without knowing it.
         """
-        mesh = self.peers.mesh
-        session = self.peers.mesh.session
-        self.peers.collectives.is_by_moment = self.plan.pairs_by_moment
+        mesh = self._peers.mesh
+        session = self._peers.mesh.session
+        self._peers.collectives.is_by_moment = self.plan.pairs_by_moment
         self.clock.is_shared = self.plan.shares_progress
         self.roster.may_skip = self.plan.may_skip
-        if self.plan.may_skip or not self.settings.overlap or self.settings.is_emulated:
-            self.slow_machine.advice = None
-        self.recorder.begin()
+        if self.plan.may_skip or not self._settings.overlap or self._settings.is_emulated:
+            self._slow_machine.advice = None
+        self._recorder.begin()
         mesh.on("about", lambda message: message.head == session and self._about)
-        self.launcher.restart.note_begin()
-        if self.exchanges.may_use_auto and not is_resumed:  # hooks may have set the weights since this engine was made
-            self.exchanges.origin.take(self.gossiper.vector)
+        self._launcher.restart.note_begin()
+        if self._exchanges.may_use_auto and not is_resumed:  # hooks may have set the weights since this engine was made
+            self._exchanges.origin.take(self._gossiper.vector)
         if mesh.members.own.state is State.JOINING:
-            self.joiner.join(self._about)
+            self._joiner.join(self._about)
         if not is_resumed:
-            self.gossiper.exchange.begin_outer_step()
+            self._gossiper.exchange.begin_outer_step()
         # An outer step moves the mean when its exchange is applied, and `Auto` may let exchanges finish late.
-        if self.settings.outer is not None or self.exchanges.may_use_auto or may_end_apart:
-            self.gossiper.may_be_late = True
-        if self.optimizers.given:
-            self.optimizers.scale.check_count(len(self.optimizers.given))
-        if self.settings.buffers not in ("local", "own"):
-            self.broadcasts.begin(self.steps)
-        self.watch_updates()
-        self.gossiper.begin_timing()
+        if self._settings.outer is not None or self._exchanges.may_use_auto or may_end_apart:
+            self._gossiper.may_be_late = True
+        if self._optimizers.given:
+            self._optimizers.scale.check_count(len(self._optimizers.given))
+        if self._settings.buffers not in ("local", "own"):
+            self._broadcasts.begin(self.steps)
+        self._watch_updates()
+        self._gossiper.begin_timing()
 
     # ---- a batch ----
 
     def begin_batch(self, position: Position) -> None:
         """Start a batch; `position` is its epoch and its number within that epoch, counted from 1."""
-        world = self.peers.world
+        world = self._peers.world
         world.enter((*position, 0))
         self.update_members()
-        self.exchanges.assign_codebook_restarts()
+        self._exchanges.assign_codebook_restarts()
         self._prepare_optimizers()
-        self.replicas.compare()
-        self.gradients.watch_parameters()
-        self.roster.stopwatch.start(self.gossiper.vector.device)
+        self._replicas.compare()
+        self._gradients.watch_parameters()
+        self.roster.stopwatch.start(self._gossiper.vector.device)
         self._steps_before_batch = self.steps
         self._waited_seconds_before_batch = self._waited_seconds
 
     def _prepare_optimizers(self) -> None:
         """Tell the optimizers how to scale this batch's steps. The group's leader decides."""
-        optimizers, gossiper = self.optimizers, self.gossiper
+        optimizers, gossiper = self._optimizers, self._gossiper
         own = *self._influence.factors(), gossiper.swap_steps, gossiper.has_jumped, optimizers.common_shares()
-        gossiper.has_jumped = self.freshness.is_stale  # gossip goes on replacing stale weights
-        decided = self.replicas.broadcast(NEXT_BATCH, own)
+        gossiper.has_jumped = self._freshness.is_stale  # gossip goes on replacing stale weights
+        decided = self._replicas.broadcast(NEXT_BATCH, own)
         optimizers.pace_factor, optimizers.scale.workers, swap_steps, has_jumped, shares = decided
         optimizers.scale.common_shares = shares
-        optimizers.is_training, optimizers.scale.has_sites = True, bool(self.correction.share)
+        optimizers.is_training, optimizers.scale.has_sites = True, bool(self._correction.share)
         optimizers.steps = optimizers.scale.steps = self.steps
         if has_jumped:
             optimizers.slow_momentum.forget()
-        optimizers.choose_slow_momentum(self.settings.slow_momentum, swap_steps)
+        optimizers.choose_slow_momentum(self._settings.slow_momentum, swap_steps)
 
     @property
     def _waited_seconds(self) -> float:
         """How long this worker has waited for others so far. With rounds, a slower neighbour makes its gossip late."""
-        for_gossip = self.gossiper.totals.wait_seconds if self.plan.in_rounds else 0.0
-        return self.peers.collectives.seconds + self.broadcasts.seconds + for_gossip
+        for_gossip = self._gossiper.totals.wait_seconds if self.plan.in_rounds else 0.0
+        return self._peers.collectives.seconds + self._broadcasts.seconds + for_gossip
 
     def correct_gradients(self, optimizer: Optimizer, scaler: Any = None) -> None:
         """Correct the gradients for this site's data now, and not in the step. See `Node.correct_gradients`."""
-        is_corrected = self.gradients.complete(optimizer, is_step=False, value=self._is_correction_valid())
+        is_corrected = self._gradients.complete(optimizer, is_step=False, value=self._is_correction_valid())
         if not is_corrected:
             return
         loss_scale = None
         if scaler is not None:
-            loss_scale = scaler.scale(torch.ones((), device=self.gossiper.vector.device))
-        self.correction.subtract(optimizer, loss_scale)
+            loss_scale = scaler.scale(torch.ones((), device=self._gossiper.vector.device))
+        self._correction.subtract(optimizer, loss_scale)
 
     def gossip(self) -> None:
         """Finish the last exchange and start the next one. Call this when all optimizers have stepped.
@@ -330,35 +347,35 @@ class Engine:
         self._prepare_exchange(share)
         self._exchange()
         # Only the leader has added increments. Its followers need them before they compute the next gradient.
-        self.replicas.broadcast("the gossip after a step", None, with_buffers=True)
-        self.broadcasts.after_step(self.steps + self.gossiper.step_offset, may_wait=not self.plan.may_skip)
+        self._replicas.broadcast("the gossip after a step", None, with_buffers=True)
+        self._broadcasts.after_step(self.steps + self._gossiper.step_offset, may_wait=not self.plan.may_skip)
         self._close_step()
-        self.recorder.core_seconds += time.thread_time() - began
+        self._recorder.core_seconds += time.thread_time() - began
 
     def _complete_update(self) -> float:
         """Wait until the whole group has stepped. Return its share of the training if sites' data differs, else 0.
 
         This comes first: a member that has missed the step gets the others' weights here, before anything is sent.
         """
-        if self.same_start is not None:
+        if self._same_start is not None:
             # Report any checkpoint that this worker has loaded. A step does too, but a GradScaler may have skipped it.
-            self.same_start.tell(self._training.optimizers(), has_trained=True)
+            self._same_start.tell(self._training.optimizers(), has_trained=True)
         # An optimizer's copies of the parameters are recognized by their values, so look before its first increments.
-        self.optimizers.look_for_copies()
-        self.exchanges.see_batch()
-        return self.replicas.end_step(self._influence.corrected_share)
+        self._optimizers.look_for_copies()
+        self._exchanges.see_batch()
+        return self._replicas.end_step(self._influence.corrected_share)
 
     def _prepare_exchange(self, share: float) -> None:
         """Settle what the next snapshot holds. Every member does this, so that all lay out their tensors alike."""
-        if self.exchanges.update_layout():  # the batch may have unfrozen a layer
+        if self._exchanges.update_layout():  # the batch may have unfrozen a layer
             self._note_gossiping_tensors()
         if not self.steps:  # the first batch may have initialized a VQ layer's codebook, differently on each worker
-            start_together(self._layout.codebooks.values(), self.peers.collectives)
+            start_together(self._layout.codebooks.values(), self._peers.collectives)
         # The correction for different data learns from the next exchange, so it must have this batch's share first.
-        self.correction.end_batch(share, self.peers.mesh.view.workers)
+        self._correction.end_batch(share, self._peers.mesh.view.workers)
         if share and not self._has_corrected:
             self._has_corrected = True
-            if self.peers.mesh.is_speaker:
+            if self._peers.mesh.is_speaker:
                 _log.info(
                     "gradients are corrected for the workers' different data; site_correction=False turns that off"
                 )
@@ -369,26 +386,26 @@ class Engine:
             self.move_to(self.steps + 1)
             return
         # These two come before the snapshot: they decide its encoding, and the count of training that goes with it.
-        self.exchanges.update_compression()
-        self.freshness.count_step(self.optimizers.pace_factor)
+        self._exchanges.update_compression()
+        self._freshness.count_step(self._optimizers.pace_factor)
 
         # This is the gossip itself: it counts the step, adds the remaining increments and takes the snapshot.
-        with self.exchanges.timing():
-            self.gossiper.step()
+        with self._exchanges.timing():
+            self._gossiper.step()
 
         # These only warn.
-        self._stall_warning.see_step(self.gossiper, self.exchanges.may_use_auto)
-        self.exchanges.check_topology()
-        self._isolation.see_batch(self.steps, self.gossiper.totals.swaps, self.group.size)
+        self._stall_warning.see_step(self._gossiper, self._exchanges.may_use_auto)
+        self._exchanges.check_topology()
+        self._isolation.see_batch(self.steps, self._gossiper.totals.swaps, self.group.size)
 
     def _close_step(self) -> None:
         """Finish the step's records, and raise the errors that other workers have reported."""
-        if self.same_start is not None:
-            self.same_start.check()
-        self.optimizers.momentum.end_batch()  # the snapshot has used this batch's momentum, so it may be forgotten
+        if self._same_start is not None:
+            self._same_start.check()
+        self._optimizers.momentum.end_batch()  # the snapshot has used this batch's momentum, so it may be forgotten
         self._freshness_watch.update(self.steps)
         # A failure of any worker must stop all, and a wait checks only the workers that it waits for.
-        self.peers.mesh.check()
+        self._peers.mesh.check()
 
     def end_batch(
         self, samples: float, record: BatchRecord | None = None, is_urgent: bool = False, may_skip: bool = True
@@ -401,37 +418,37 @@ class Engine:
             is_urgent: send the batch record at once, because this worker is about to wait for the others.
             may_skip: false if the program's recent steps leave too few to skip.
         """
-        collectives = self.peers.collectives
+        collectives = self._peers.collectives
         roster = self.roster
-        self.optimizers.is_training = False
-        self.launcher.restart.note_batch(self.steps)
+        self._optimizers.is_training = False
+        self._launcher.restart.note_batch(self.steps)
         has_stepped = self.steps > self._steps_before_batch
         waited_seconds = self._waited_seconds - self._waited_seconds_before_batch
         finished_step = None
         if has_stepped:
             finished_step = self.steps
         roster.stopwatch.stop(samples, finished_step, waited_seconds)
-        self.recorder.count_batch(samples)
+        self._recorder.count_batch(samples)
         call, moment = collectives.last
-        if moment == self.peers.world.moment:  # the last collective was called in this batch
+        if moment == self._peers.world.moment:  # the last collective was called in this batch
             self._batches_with_collectives += 1
         else:
             self._batches_with_collectives = 0
         roster.may_skip = may_skip and self.plan.may_skip and self._batches_with_collectives < _LOCKSTEP_BATCHES
         enters_lockstep = self._batches_with_collectives == _LOCKSTEP_BATCHES
-        if enters_lockstep and self.plan.shares_progress and self.peers.world.is_first:
+        if enters_lockstep and self.plan.shares_progress and self._peers.world.is_first:
             self.events.add_once("lockstep", self.steps, None, explain_lockstep(call))
-        if self.plan.shares_progress and not self.peers.world.is_outside:
+        if self.plan.shares_progress and not self._peers.world.is_outside:
             self.clock.publish(record or self._training.batch_record(), is_urgent)
 
     def gossip_while_idle(self) -> None:
         """Keep this worker's weights near the others' while it has no data to train on."""
         steps = self.steps
         if self.group.is_leader:
-            self.gossiper.step()
-            self.gossiper.has_jumped = True
+            self._gossiper.step()
+            self._gossiper.has_jumped = True
         self.move_to(steps)  # no batch was trained
-        self.replicas.broadcast("the gossip without data", None)
+        self._replicas.broadcast("the gossip without data", None)
 
     # ---- between batches ----
 
@@ -441,18 +458,18 @@ class Engine:
         Call this between two batches if workers can miss batches (`Plan.may_miss_batches`).
         """
         self._serve_and_pause()
-        self.pacing.note_progress(self.steps)
+        self._pacing.note_progress(self.steps)
 
     def wait(self, ready: Callable[[], object], missing: Callable[[], Iterable[int]], purpose: str) -> None:
         """Wait between two batches, calling `between_batches` when needed; see `Mesh.wait` for the arguments.
 
         All members of a group must call this. Only the leader's arguments count.
         """
-        mesh = self.peers.mesh
+        mesh = self._peers.mesh
 
         def has_work() -> bool:
             """Whether this worker must rejoin the run, or a joining worker has asked it for the training state."""
-            self.interrupt()
+            self._interrupt()
             row = mesh.members.own
             return row.state is State.JOINING or (row.state is State.ACTIVE and bool(mesh.inbox["copy"]))
 
@@ -471,178 +488,178 @@ class Engine:
 
     def wait_for_stragglers(self, or_until: Callable[[], bool] = lambda: False) -> None:
         """Wait until no worker that must train every step is too far behind this one, or until `or_until()` is true."""
-        self.pacing.note_progress(self.steps)
-        if self.group.ask("a look for stragglers", self.pacing.stragglers):
+        self._pacing.note_progress(self.steps)
+        if self.group.ask("a look for stragglers", self._pacing.stragglers):
             self.clock.flush()
-            self.wait(lambda: not self.pacing.stragglers() or or_until(), self.pacing.stragglers, "to catch up")
+            self.wait(lambda: not self._pacing.stragglers() or or_until(), self._pacing.stragglers, "to catch up")
 
     def choose_skipped(self, choose: Callable[[], list[BatchRecord]]) -> list[BatchRecord]:
         """Return the records of the batches that this worker's group skips, which its leader chooses."""
         chosen = self.group.ask("the choice of the next batch", choose)
         records = [BatchRecord(*fields) for fields in chosen]
         if records:
-            self.pacing.has_skipped = True
+            self._pacing.has_skipped = True
         return records
 
     def update_members(self) -> None:
         """Record which workers have joined or left; raises `WorkerLost` if the run cannot continue after a loss."""
-        mesh, _, collectives, _ = self.peers
+        mesh, _, collectives, _ = self._peers
         collectives.check_losses()
         has_changed = self.roster.note_changes(self.steps)
         remaining = len(mesh.view.workers)
-        if has_changed and remaining < self.settings.min_workers and not self.plan.may_join:
-            raise WorkerLost(f"{remaining} workers are left, fewer than min_workers={self.settings.min_workers}")
+        if has_changed and remaining < self._settings.min_workers and not self.plan.may_join:
+            raise WorkerLost(f"{remaining} workers are left, fewer than min_workers={self._settings.min_workers}")
         if self.roster.is_due:
-            self.publish_status()
-            self.slow_machine.look(self.steps)
+            self._publish_status()
+            self._slow_machine.look(self.steps)
         elif self.steps.bit_count() == 1 and self.plan.may_have_sites:  # a short run ends before that is due
-            self.sites.warn_if_not_compared()
-        self.launcher.follow(mesh, self.steps)
+            self._sites.warn_if_not_compared()
+        self._launcher.follow(mesh, self.steps)
 
-    def publish_status(self) -> None:
+    def _publish_status(self) -> None:
         """Publish this worker's step, speed and distance from its neighbours, and recompute the averaging weights."""
-        if (distance := self.drift.distance) is not None:
-            self.peers.mesh.note(distance=distance)
+        if (distance := self._drift.distance) is not None:
+            self._peers.mesh.note(distance=distance)
         if not self.plan.weighs_by_work:
             self.roster.publish_speed(self.steps)
             return
         self.roster.report(self.steps)
-        self.sites.log_changes()
+        self._sites.log_changes()
 
     # ---- averages, and the end ----
 
-    def watch_updates(self) -> None:
+    def _watch_updates(self) -> None:
         """Start anew to look for tensors that change without gossiping, such as moving averages."""
         self._note_gossiping_tensors()
         self.consensus.inventory.watch()
 
     def settle(self) -> None:
         """Apply the exchange in flight if a neighbour may have applied its half. A whole group must call this."""
-        self.gossiper.settle()
-        self.replicas.broadcast("the gossip before a mean", None)
+        self._gossiper.settle()
+        self._replicas.broadcast("the gossip before a mean", None)
 
     def take_average(self) -> None:
         """Compute the mean of all workers and store it in `consensus`; all workers must call this."""
         if self.plan.has_shards:  # a checkpoint then holds each member's own weights
             self.settle()
-        self.averager.take(self._influence.mass_in_mean())
-        self.recorder.flush()
-        if self.peers.world.moment[:1] != (LAST,):  # no setting avoids the last mean
-            self.recorder.mention_costly_means(self.steps)
+        self._averager.take(self._influence.mass_in_mean())
+        self._recorder.flush()
+        if self._peers.world.moment[:1] != (LAST,):  # no setting avoids the last mean
+            self._recorder.mention_costly_means(self.steps)
 
     def average(self) -> None:
         """Give the module the mean of all workers; all must call this at the same step."""
-        if self.same_start is not None:
-            self.same_start.tell(self._training.optimizers())
-        with self.gossiper.reloads.updating():
+        if self._same_start is not None:
+            self._same_start.tell(self._training.optimizers())
+        with self._gossiper.reloads.updating():
             with changed(self.consensus, is_for_good=True):
                 self.take_average()
             # On a slow line the mean reaches some workers much later. They would not get it from one that has exited.
-            self.peers.collectives.gather_values("the end of an average", None)
-            if self.same_start is not None:
-                self.same_start.check()
-            with moving_along(self.optimizers.copies):
+            self._peers.collectives.gather_values("the end of an average", None)
+            if self._same_start is not None:
+                self._same_start.check()
+            with moving_along(self._optimizers.copies):
                 self.consensus.apply()
         self.consensus.forget()
 
     def end(self) -> None:
         """Announce that this worker has trained its last batch, so that no further worker joins."""
-        self.optimizers.is_training = False
+        self._optimizers.is_training = False
         if self.clock.is_shared:
             self.clock.flush()
-            self.pacing.let_others_go_ahead()
-        self.peers.world.enter((LAST, LAST, 0))
-        self.recorder.flush()
-        self.peers.mesh.tell(over=self.peers.mesh.session)
-        self.launcher.restart.note_end()
+            self._pacing.let_others_go_ahead()
+        self._peers.world.enter((LAST, LAST, 0))
+        self._recorder.flush()
+        self._peers.mesh.tell(over=self._peers.mesh.session)
+        self._launcher.restart.note_end()
 
     def release(self) -> None:
         """Stop gossiping, also after an error."""
-        self.optimizers.close()
-        self.gradients.close()
+        self._optimizers.close()
+        self._gradients.close()
         self._layout.trained.close()
         self.group.close()
-        self.pacing.let_others_go_ahead()
+        self._pacing.let_others_go_ahead()
         self.clock.close()
         for codebook in self._layout.codebooks.values():
             codebook.follow(is_first=True)
-        self.gossiper.close()
-        self.correction.begin_anew()  # frees its memory
-        self.peers.swaps.close()
-        self.gossiper.vector.leave_device()
-        self.peers.swaps.memory.free()
-        self.peers.collectives.forget_gossip()
-        self.recorder.close()
+        self._gossiper.close()
+        self._correction.begin_anew()  # frees its memory
+        self._peers.swaps.close()
+        self._gossiper.vector.leave_device()
+        self._peers.swaps.memory.free()
+        self._peers.collectives.forget_gossip()
+        self._recorder.close()
 
     # ---- internals ----
 
     def _note_gossiping_tensors(self) -> None:
-        self.consensus.inventory.gossiped = {*map(id, self.gossiper.vector.all_tensors().values())}
+        self.consensus.inventory.gossiped = {*map(id, self._gossiper.vector.all_tensors().values())}
 
     def _before_update(self, optimizer: Optimizer, is_look_ahead: bool) -> list[Callable[[], None]]:
         """Prepare for an optimizer's step, whose closure has run; returns what to call after the step."""
         if torch.compiler.is_compiling():
             uncompiled = torch.compiler.disable(self._before_update)
             return [torch.compiler.disable(function) for function in uncompiled(optimizer, is_look_ahead)]
-        if self.same_start is not None:
-            self.same_start.tell([*self._training.optimizers(), optimizer])
-        self.exchanges.see_step(optimizer)
-        self.gossiper.reloads.begin_update()
-        own = self._is_correction_valid(), self.gossiper.has_increments
-        is_corrected, has_increments = self.gradients.complete(optimizer, is_step=True, value=own) or (False, False)
+        if self._same_start is not None:
+            self._same_start.tell([*self._training.optimizers(), optimizer])
+        self._exchanges.see_step(optimizer)
+        self._gossiper.reloads.begin_update()
+        own = self._is_correction_valid(), self._gossiper.has_increments
+        is_corrected, has_increments = self._gradients.complete(optimizer, is_step=True, value=own) or (False, False)
         mixing = []
-        if self.gradients.are_together and not is_look_ahead:
+        if self._gradients.are_together and not is_look_ahead:
             mixing = self._mixer.begin_step(optimizer, has_increments)
         undo = []
         if is_corrected:
-            undo = self.correction.apply(optimizer, is_look_ahead)
-        return [*undo, *mixing, self.gossiper.reloads.end_update]
+            undo = self._correction.apply(optimizer, is_look_ahead)
+        return [*undo, *mixing, self._gossiper.reloads.end_update]
 
     def _is_correction_valid(self) -> bool:
         """Whether gradients are corrected, and the program has not replaced the weights that this was learned from."""
-        return self.group.is_leader and bool(self.correction.share) and not self.gossiper.has_seen_reload()
+        return self.group.is_leader and bool(self._correction.share) and not self._gossiper.has_seen_reload()
 
     def _before_collective(self) -> int:
         """Prepare for a collective, and return the number of the next exchange."""
         if self.clock.is_shared:
             self.clock.flush()  # a worker that skips batches needs these records to know how far it may skip
-        return self.gossiper.pause()
+        return self._gossiper.pause()
 
     @waiting(Wait.JOINING)
     def _serve_and_pause(self) -> None:
         """Send the training state to joining workers, rejoin, and pause without a timeout while workers are too few."""
-        mesh = self.peers.mesh
+        mesh = self._peers.mesh
         is_paused = False
         while True:
-            if mesh.members.own.state is State.ACTIVE and self.group.is_leader and not self.joiner.leave_if_stranded():
-                self.joiner.serve()
+            if mesh.members.own.state is State.ACTIVE and self.group.is_leader and not self._joiner.leave_if_stranded():
+                self._joiner.serve()
             own = {"is_evicted": mesh.members.own.state is State.JOINING, "must_pause": self._must_pause()}
             reports = self.group.gather("the end of a batch", own, is_patient=True)
             must_pause = reports[0]["must_pause"]  # the leader decides
             if must_pause:
-                self.peers.swaps.close()  # a neighbour may wait for an answer
+                self._peers.swaps.close()  # a neighbour may wait for an answer
                 if not is_paused:
-                    self.gossiper.finish()
-                    self.pacing.let_others_go_ahead()
+                    self._gossiper.finish()
+                    self._pacing.let_others_go_ahead()
                     is_paused = True
                     text = "training pauses until there are %d workers; so far: %d"
-                    _log.warning(text, self.settings.min_workers, len(mesh.view.workers))
-                self.interrupt()
+                    _log.warning(text, self._settings.min_workers, len(mesh.view.workers))
+                self._interrupt()
                 self.update_members()
             if any(report["is_evicted"] for report in reports):
-                self.same_start = None  # this worker takes the run's state
-                self.joiner.join()
+                self._same_start = None  # this worker takes the run's state
+                self._joiner.join()
             if not must_pause:
                 break
             if self.group.is_leader:  # the followers wait for it in the next meeting
                 with mesh.changed:
                     mesh.changed.wait(_PAUSE_POLL_SECONDS)
         if is_paused:
-            self.peers.swaps.open(has_rounds=False)
+            self._peers.swaps.open(has_rounds=False)
 
     def _must_pause(self) -> bool:
-        mesh = self.peers.mesh
-        if len({*mesh.view.workers, mesh.worker}) >= self.settings.min_workers or not self.plan.may_join:
+        mesh = self._peers.mesh
+        if len({*mesh.view.workers, mesh.worker}) >= self._settings.min_workers or not self.plan.may_join:
             return False
         # The error may be one that all workers raise. This one must get there too, or it would wait for good.
         for worker, reason in mesh.view.gone.items():
@@ -651,4 +668,4 @@ class Engine:
         if any(self.steps < steps + _STEPS_AFTER_FAILURE for steps in self._steps_at_failure.values()):
             return False
         # A worker that is waiting in a collective or has finished needs this one to get there.
-        return not self.peers.collectives.awaited and not is_over(mesh)
+        return not self._peers.collectives.awaited and not is_over(mesh)

@@ -61,7 +61,7 @@ class LoopDriver:
     def begin(self, has_described_data: bool = False) -> None:
         """Start the run or join it, and begin the first step."""
         if not has_described_data:
-            self.engine.sites.publish(Data())
+            self.engine._sites.publish(Data())
         self.engine.form_group()
         self.engine.begin()
         self.begin_step()
@@ -74,7 +74,7 @@ class LoopDriver:
         if engine.plan.may_miss_batches:
             engine.between_batches()
             # The loop has a single epoch, number 0.
-            skipped_records = engine.choose_skipped(lambda: engine.pacing.choose((0, loop.steps)))
+            skipped_records = engine.choose_skipped(lambda: engine._pacing.choose((0, loop.steps)))
             if skipped_records:
                 loop.move_to(skipped_records[-1])
             engine.move_to(loop.steps)  # a skip or a rejoin has moved the loop

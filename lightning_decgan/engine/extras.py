@@ -8,15 +8,15 @@ from lightning_decgan.gossip.compression import Exact
 
 def list_extras(engine: Engine) -> list[str]:
     """Return a few words for each addition that is in use."""
-    extras = engine.optimizers.scale.describe()
-    if engine.optimizers.slow_momentum.leads:
+    extras = engine._optimizers.scale.describe()
+    if engine._optimizers.slow_momentum.leads:
         extras.append("slow momentum")
-    if engine.settings.corrects(engine.roster.has_sites) and engine.optimizers.scale.workers > 1:
+    if engine._settings.corrects(engine.roster.has_sites) and engine._optimizers.scale.workers > 1:
         extras.append("gradients corrected for the workers' different data")
-    if (compression := engine.exchanges.compression) not in (None, Exact()):
+    if (compression := engine._exchanges.compression) not in (None, Exact()):
         extras.append(f"compression {compression}")
-    if engine.settings.outer is not None:
-        extras.append(f"outer step {engine.settings.outer}")
+    if engine._settings.outer is not None:
+        extras.append(f"outer step {engine._settings.outer}")
     if engine.group.size > 1:
         extras.append(f"{engine.group.size} devices train as one")
     return extras

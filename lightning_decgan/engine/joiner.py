@@ -18,7 +18,8 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, Protocol
+from dataclasses import dataclass
+from typing import Any
 
 from lightning_decgan.engine.bookmark import Bookmark
 from lightning_decgan.engine.exchanges import Exchanges
@@ -53,7 +54,8 @@ _FRESH_STEPS = 4  # a copy is stale if the run has advanced by more steps before
 _RECENT_SECONDS = 120.0  # after a longer absence a worker's moments and moving averages are too old to keep
 
 
-class EngineParts(Protocol):
+@dataclass(frozen=True, kw_only=True)
+class EngineParts:
     """The parts of an `Engine` that joining uses."""
 
     peers: Peers
@@ -69,12 +71,8 @@ class EngineParts(Protocol):
     replicas: Replicas
     roster: Roster
     interrupt: Callable[[], None]
-
-    def publish_status(self) -> None:
-        """Publish this worker's speed, and read the others'."""
-
-    def watch_updates(self) -> None:
-        """Start anew to look for tensors that change without gossiping."""
+    publish_status: Callable[[], None]  # publishes this worker's speed, and reads the others'
+    watch_updates: Callable[[], None]  # starts anew to look for tensors that change without gossiping
 
 
 class Joiner:

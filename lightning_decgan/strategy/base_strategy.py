@@ -348,7 +348,7 @@ class WorkerStrategy(DDPStrategy):
         elif is_own_error and self.world_size > 1:  # a single worker may still save a checkpoint
             self._peers.mesh.fail(describe_error(error, self.run.sites.is_private))
         if self.engine is not None:
-            self.engine.optimizers.close()  # a step that has failed has left its learning rates scaled
+            self.engine._optimizers.close()  # a step that has failed has left its learning rates scaled
         self._until_handled.enter_context(self._peers.world.echoing())
 
     @override

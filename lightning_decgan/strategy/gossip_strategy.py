@@ -315,7 +315,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         model = super().model
         if self.fit is None:
             return model
-        return Unwrapped(model, self.determine_ddp_device_ids(), self.fit.engine.gradients.sync)  # type: ignore[return-value]
+        return Unwrapped(model, self.determine_ddp_device_ids(), self.fit.engine._gradients.sync)  # type: ignore[return-value]
 
     @model.setter
     def model(self, model: Module | None) -> None:
@@ -640,11 +640,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     def block_backward_sync(self) -> Any:
         if self.engine is None:
             return nullcontext()
-        return self.engine.gradients.sync.no_sync(self.module)
+        return self.engine._gradients.sync.no_sync(self.module)
 
     def _gossip(self) -> None:
         if self.fit:
-            self.fit.engine.gossiper.tamper = self.tamper
+            self.fit.engine._gossiper.tamper = self.tamper
             self.fit.engine.gossip()
 
     @override
@@ -702,7 +702,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             self._before_resume = self._read_attributes() if self.is_open else None
         if self.engine is not None:  # the model gets other weights, as it does after a learning rate search
             self.engine.consensus.forget()
-            self.engine.gossiper.forget()
+            self.engine._gossiper.forget()
         return checkpoint
 
     @override

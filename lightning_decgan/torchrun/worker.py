@@ -126,7 +126,7 @@ class Worker:
             return
         self._training = self._training or self._begin_training()
         self._training.see_forward()
-        self._training.engine.gradients.sync.see_forward(wrapper.module, wrapper.require_backward_grad_sync)
+        self._training.engine._gradients.sync.see_forward(wrapper.module, wrapper.require_backward_grad_sync)
 
     @torch.compiler.disable
     def after_forward(self, wrapper: DistributedDataParallel, output: Any) -> None:
@@ -234,7 +234,7 @@ class Worker:
         unlisted = self._sites.sharing(modules).unlisted_buffers()
         vars(modules)["own_attributes"] = [name for name in unlisted if id(modules.get_buffer(name)) in left_out]
         training = _Training(modules, trained, self._peers, self._settings, self._lag_limit, start)
-        training.engine.broadcasts.left_out = left_out
+        training.engine._broadcasts.left_out = left_out
         return training
 
     def _trained_by(self, wrapper: DistributedDataParallel) -> list[Tensor]:
@@ -267,8 +267,8 @@ class _Training:
         peers.collectives.before, peers.collectives.after = self._shared_steps, self._align_steps
         self._driver.follow_step = self._end_step
         self._driver.begin()
-        self.engine.slow_machine.advice = "A script for torchrun cannot skip steps; a Trainer or a Node can"
-        self.engine.recorder.advice_on_means = _FEWER_MEANS
+        self.engine._slow_machine.advice = "A script for torchrun cannot skip steps; a Trainer or a Node can"
+        self.engine._recorder.advice_on_means = _FEWER_MEANS
         self.means = ScriptMeans(self.engine)
         takes_means = settings.flags.get("evaluate", "consensus") == "consensus" and peers.world.size > 1
         on_use = self.means.apply if takes_means else lambda: None
@@ -281,11 +281,11 @@ class _Training:
         self._hooks.enter_context(register_optimizer_step_post_hook(self._after_step))
 
     def _shared_steps(self) -> int:
-        return self.engine.steps + self.engine.gossiper.step_offset
+        return self.engine.steps + self.engine._gossiper.step_offset
 
     def _align_steps(self, highest: int) -> None:
         """After a collective, date snapshots by the highest count of any worker. A scaler may have skipped steps."""
-        self.engine.gossiper.step_offset = highest - self.engine.steps
+        self.engine._gossiper.step_offset = highest - self.engine.steps
 
     def see_forward(self) -> None:
         """Prepare for a training pass. Raises a RuntimeError if weights change although no optimizer has stepped."""
@@ -323,12 +323,12 @@ class _Training:
     def _end_step(self) -> None:
         engine = self.engine
         self.means.before_gossip()
-        with pending_passes.keeping_weights(engine.gossiper.vector.tensors):
+        with pending_passes.keeping_weights(engine._gossiper.vector.tensors):
             self._driver.end_step()
             self.means.count_step()
             self._lag_limit.step()
-            if engine.peers.world.is_outside:
-                raise WorkerLost(f"the others have evicted this worker: {engine.peers.mesh.members.own.reason}")
+            if engine._peers.world.is_outside:
+                raise WorkerLost(f"the others have evicted this worker: {engine._peers.mesh.members.own.reason}")
             self._driver.begin_step()
         self._uses.after_step()
         self.means.after_step()
@@ -339,7 +339,7 @@ class _Training:
         self.means.has_ended = True
         with suppress(PeerError):  # this worker's own loop has ended well
             self._driver.wait_for_group()
-        self.engine.peers.swaps.close()
+        self.engine._peers.swaps.close()
 
     def end(self, settle: bool) -> None:
         """Stop gossiping. With `settle`, first apply the swaps that are open, as the neighbours do."""
@@ -347,7 +347,7 @@ class _Training:
         self._uses.close()
         self.means.close()
         if settle:
-            self.engine.gossiper.settle()
-            self.engine.gossiper.add_pending()
+            self.engine._gossiper.settle()
+            self.engine._gossiper.add_pending()
         self.engine.release()
-        self.engine.peers.mesh.limits.model_bytes = float("inf")  # the next network may be larger
+        self.engine._peers.mesh.limits.model_bytes = float("inf")  # the next network may be larger

@@ -57,7 +57,7 @@ def train(device, settings, keep_busy=lambda: None, rows=300, state=None, save=l
             if node.progress == STEPS // 2:
                 save(copy.deepcopy(node.state_dict()))
         weights = flat(model)
-        is_shared = any(map(node.engine.peers.swaps.memory.is_shared_with, range(node.world_size)))
+        is_shared = any(map(node.engine._peers.swaps.memory.is_shared_with, range(node.world_size)))
     return weights, is_shared
 
 
@@ -77,7 +77,7 @@ def gossip_at_own_pace(device, keep_busy):
         while node.progress < 40:
             keep_busy()
             node.step()
-        return model.weight.detach().cpu() - make_model("cpu").weight.detach(), node.engine.gossiper.totals.swaps
+        return model.weight.detach().cpu() - make_model("cpu").weight.detach(), node.engine._gossiper.totals.swaps
 
 
 def first_compressed_step(device, keep_busy, slow_copy=lambda: None, steps=20, **settings):
@@ -91,7 +91,7 @@ def first_compressed_step(device, keep_busy, slow_copy=lambda: None, steps=20, *
                 keep_busy()
                 pull(model, optimizer, node.rank)
                 node.step()
-                if found is None and isinstance(node.engine.exchanges.compression, Auto):
+                if found is None and isinstance(node.engine._exchanges.compression, Auto):
                     found = node.progress
     finally:
         FlatBuffer.copy_to_host = copy_to_host

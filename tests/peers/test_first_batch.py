@@ -99,11 +99,11 @@ def test_a_newcomer_that_is_awaited_without_a_join_state_announces_a_later_batch
         mesh.inbox["join state"].append(Message(0, [1, 7, 40], pack({"batch": 39}), {}))
 
     node = SimpleNamespace(
-        peers=SimpleNamespace(mesh=mesh, world=SimpleNamespace(workers=()), collectives=newcomer, swaps=Mock()),
+        _peers=SimpleNamespace(mesh=mesh, world=SimpleNamespace(workers=()), collectives=newcomer, swaps=Mock()),
         group=newcomer.group,
         between_batches=bool,
         wait=lambda *arguments: mesh.wait(*arguments, timeout=20),
-        joiner=SimpleNamespace(announce_first_batch=announce_first_batch),
+        _joiner=SimpleNamespace(announce_first_batch=announce_first_batch),
     )
     join_states = join_state.JoinStates(node, dict)
     mesh.update(state=State.ACTIVE, since=(1, 7, 4))

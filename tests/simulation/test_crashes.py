@@ -47,7 +47,7 @@ def test_a_newcomer_forgets_the_steps_of_a_source_that_dies_before_it_has_sent_i
     run = begin(lab, 1, has_trainer, 2 * SAVE_EVERY - 3)
     run.join(seconds=0.5)
     source = run.commands[0].current[0]
-    source.node.engine.joiner.serve = bool
+    source.node.engine._joiner.serve = bool
     lab.wait(1.0)
     kill(run.commands[0])
     run.finish()
@@ -59,7 +59,7 @@ def test_a_newcomer_forgets_the_steps_of_a_source_that_dies_before_it_has_sent_i
 def test_a_restarted_worker_begins_from_its_checkpoint_if_its_source_dies_without_one(lab):
     run = begin(lab, 2, True, SAVE_EVERY + 2)
     first, second = run.commands
-    second.current[0].node.engine.joiner.serve = bool
+    second.current[0].node.engine._joiner.serve = bool
     kill(first)
     run.wait(lambda: len(first.all) == 2)
     lab.wait(0.5)
@@ -76,7 +76,7 @@ def test_two_workers_of_a_machine_may_die_one_after_the_other(lab):
     wait_for_step(run, SAVE_EVERY + 2)
     (command,) = run.commands
     first, second = command.all
-    second.node.engine.joiner.serve = bool
+    second.node.engine._joiner.serve = bool
     first.worker.kill()
     run.wait(lambda: len(command.all) == 3)
     lab.wait(0.5)
@@ -104,7 +104,7 @@ def test_a_trainer_that_has_just_gone_back_sends_its_copy_under_the_step_of_its_
     run.join(seconds=0.5)
     (source,), (newcomer,) = (command.all for command in run.commands)
     run.wait(lambda: newcomer.batches)
-    server, steps = newcomer.node.engine.joiner._server, []
+    server, steps = newcomer.node.engine._joiner._server, []
     server.serve = lambda age, record: steps.append((age.is_stale, record().steps, newcomer.height))
     source.worker.kill()
     lab.wait(2)

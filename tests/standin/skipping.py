@@ -17,13 +17,13 @@ def count_newcomer_as_slower():
 
 def steps(node, count):
     """Yield the steps that this worker trains. The workers meet before `SKIPPED`, and in each step afterwards."""
-    mesh, _, collectives, _ = node.engine.peers
+    mesh, _, collectives, _ = node.engine._peers
     trained = []
     while (step := node.progress) < count:
         if step == SKIPPED.start - 1 or step >= SKIPPED.stop:
             dist.barrier()
         if step == SKIPPED.start - 1 and node.rank == 1:
-            node.engine.pacing.let_others_go_ahead()
+            node.engine._pacing.let_others_go_ahead()
             mesh.wait(lambda: node.engine.clock.furthest.steps == SKIPPED.stop, list, "to train on", 120.0)
             mesh.wait(lambda: collectives.awaited, list, "to meet", 120.0)
         trained.append(step)

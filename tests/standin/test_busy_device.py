@@ -74,7 +74,7 @@ class Waits(Callback):
             self.counts.append((standin.waits(), trainer.strategy.totals.swaps))
 
     def on_train_epoch_end(self, trainer, module):
-        gossiper = trainer.strategy.engine.gossiper
+        gossiper = trainer.strategy.engine._gossiper
         gossiper.wait()
         self.of_gossip = [gossiper._thread.submit(standin.waits).result()]
 
@@ -203,9 +203,9 @@ def train_on_one_thread(settings):
             optimizer.step()
             time.sleep(0.01)
             node.step()
-        node.engine.gossiper.wait()
-        others.append(node.engine.gossiper._thread.submit(standin.kernels).result())
-    return others, node.engine.gossiper.totals.swaps
+        node.engine._gossiper.wait()
+        others.append(node.engine._gossiper._thread.submit(standin.kernels).result())
+    return others, node.engine._gossiper.totals.swaps
 
 
 @pytest.mark.parametrize("settings", [{"compression": "exact"}, {"max_mbit": 1}], ids=str)
@@ -295,7 +295,7 @@ def swap_whole_snapshots(total_bytes=standin.TOTAL_BYTES):
         standin.take_peak_bytes()
         for _ in range(3):
             node.step()
-        node.engine.gossiper.wait()
+        node.engine._gossiper.wait()
         return standin.take_peak_bytes() / layer.weight.nbytes
 
 

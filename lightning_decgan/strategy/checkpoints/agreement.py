@@ -38,7 +38,7 @@ class Agreement:
 
 def is_catching_up(run: Run) -> bool:
     """Whether this worker has joined with weights that are older than its step, and gossip has yet to replace them."""
-    return run.engine is not None and run.stage is Stage.TRAINING and run.engine.freshness.is_catching_up
+    return run.engine is not None and run.stage is Stage.TRAINING and run.engine._freshness.is_catching_up
 
 
 def _make_offer(run: Run, evaluations: Evaluations, path: str | Path) -> list[Any]:

@@ -109,7 +109,7 @@ class OwnModel:
         if not engine.group.has_sound_weights():
             _log.warning("this machine does not save its model, which an unfinished collective may have spoilt")
             return
-        engine.optimizers.close()  # a group may break within a step, whose learning rates are scaled
+        engine._optimizers.close()  # a group may break within a step, whose learning rates are scaled
         if self._before_validation:
             engine.consensus.restore()
             engine.consensus.forget()

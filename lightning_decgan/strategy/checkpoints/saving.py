@@ -288,7 +288,7 @@ class Checkpoints:
             The manifest's entries for all workers, and a function that makes the manifest, or None without shards.
         """
         run, engine = self._run, self._run.engine
-        if engine is None or "optimizer_states" not in checkpoint or not engine.settings.plan.has_shards:
+        if engine is None or "optimizer_states" not in checkpoint or not engine._settings.plan.has_shards:
             return [], None
         if run.trainer.world_size == 1:  # a single worker's shard goes into the manifest instead of a file of its own
             only_shard = make_shard(run, self._evaluations, checkpoint, together.average)

@@ -73,14 +73,14 @@ class Means:
         if engine is None or is_required or run.stage is not Stage.TRAINING or not run.settings.plan.votes_on_means:
             return Vote()
         voted_batch, voted_at, is_cheap = self._last
-        now, seconds = self._now(), engine.roster.average_seconds(engine.gossiper.vector.size_bytes)
+        now, seconds = self._now(), engine.roster.average_seconds(engine._gossiper.vector.size_bytes)
         if voted_batch != run.trainer.fit_loop.total_batch_idx:
             is_cheap = seconds <= _PART * (now - voted_at)
             self._last = run.trainer.fit_loop.total_batch_idx, now, is_cheap
         return Vote(
             is_cheap,
             internals.is_ending(run.trainer) or self._scored_batch == run.trainer.fit_loop.total_batch_idx,
-            engine.averager.lag,
+            engine._averager.lag,
             len(engine.consensus.inventory.moving_averages()),
         )
 

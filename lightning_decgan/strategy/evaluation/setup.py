@@ -74,7 +74,7 @@ class Evaluations:
         run = self._run
         self.means.begin_training()
         if self.setting == "consensus" and run.settings.plan.votes_on_means and run.engine is not None:
-            run.engine.recorder.advice_on_means = _FEWER_MEANS
+            run.engine._recorder.advice_on_means = _FEWER_MEANS
         may_have_others = run.settings.plan.may_join or len(run.peers.world.workers) > 1
         savers = internals.savers_by_score(run.trainer)
         if self.model == "local" and savers and may_have_others and run.peers.world.is_first:
@@ -205,9 +205,9 @@ class Evaluations:
     def apply_mean(self) -> None:
         """Give the model the average of all workers, unless evaluation is local. All workers must call this."""
         run, engine = self._run, self._run.engine
-        if engine is None or engine.peers.collectives.is_alone:
+        if engine is None or engine._peers.collectives.is_alone:
             return
-        if self.model == "local" and engine.settings.plan.in_rounds and engine.gossiper.may_be_late:
+        if self.model == "local" and engine._settings.plan.in_rounds and engine._gossiper.may_be_late:
             engine.settle()
             run.gather_values(None, "barrier")  # after the barrier, all workers continue with the same exchange
         elif self.model == "consensus" and not engine.consensus.is_applied:

@@ -47,9 +47,9 @@ class Batches:
         self._run, self._engine, self._adapter = run, engine, adapter
         self._epochs, self._loaders, self._step_counts = epochs, loaders, step_counts
         self._trainer = run.trainer
-        self._mesh, self._world, self._group = engine.peers.mesh, engine.peers.world, engine.group
-        self._data_ends = Ends("fetched", engine.peers, engine.clock)
-        self._early_ends = Ends("begun", engine.peers, engine.clock, sends_records=True)
+        self._mesh, self._world, self._group = engine._peers.mesh, engine._peers.world, engine.group
+        self._data_ends = Ends("fetched", engine._peers, engine.clock)
+        self._early_ends = Ends("begun", engine._peers, engine.clock, sends_records=True)
         self.has_start_hook = has_hook(self._trainer, "on_train_batch_start")
         self._group_has_start_hook: bool | None = None  # a script may give a callback to one rank alone
         self._has_begun_step = False
@@ -183,7 +183,7 @@ class Batches:
         def is_done_waiting() -> bool:
             if engine.clock.at((self._trainer.current_epoch, batch)) is not None:
                 return True
-            for worker, what in engine.peers.collectives.awaited.items():
+            for worker, what in engine._peers.collectives.awaited.items():
                 if not is_awaited:
                     return True
                 if time.perf_counter() - waiting_since.setdefault(worker, time.perf_counter()) > mesh.members.timeout:

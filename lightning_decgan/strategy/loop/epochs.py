@@ -129,7 +129,7 @@ class Epochs:
     def __init__(self, run: Run, engine: Engine, loaders: Loaders) -> None:
         self._run, self._engine, self._loaders = run, engine, loaders
         self._trainer = run.trainer
-        self._mesh, self._world = engine.peers.mesh, engine.peers.world
+        self._mesh, self._world = engine._peers.mesh, engine._peers.world
         self.plan = Plan()
         self._in_rounds = run.settings.plan.in_rounds
         self._reason = ""  # why, by this worker's observations, epochs must have a fixed length
@@ -182,11 +182,11 @@ class Epochs:
         if not plan.is_exact or not 0 < self._before_last_step - batches <= lead or len({*plan.paces.values()}) > 1:
             return False
         fits = sharding.count(self._loaders.rest) <= (plan.length - batches) * self._loaders.batch_size
-        return fits and not self._engine.pacing.skips and not self._own_reason()
+        return fits and not self._engine._pacing.skips and not self._own_reason()
 
     def _meet_before_last_step(self, batches: int) -> None:
         """Divide the samples that workers have left over, unless all have promised that they have none."""
-        plan, collectives = self.plan, self._engine.peers.collectives
+        plan, collectives = self.plan, self._engine._peers.collectives
         wait = partial(
             self._promises.wait_for_all, plan.id, plan.shares, lambda: _MEETING in collectives.awaited.values()
         )
@@ -203,7 +203,7 @@ class Epochs:
     @property
     def is_called(self) -> bool:
         """Whether another worker is waiting in a meeting that this worker can attend at its current batch."""
-        collectives, plan = self._engine.peers.collectives, self.plan
+        collectives, plan = self._engine._peers.collectives, self.plan
         batches = internals.batches_done(self._trainer)
         is_new_epoch = plan.epoch != self._trainer.current_epoch
         may_meet = is_new_epoch or (self._is_meeting_point(batches) and plan.met_after < batches)
@@ -273,7 +273,7 @@ class Epochs:
             drawn=self.batches_trained * loaders.batch_size,
             has_stream=loaders.has_stream,
         )
-        gathered = self._engine.peers.collectives.gather_values(_MEETING, report, group)
+        gathered = self._engine._peers.collectives.gather_values(_MEETING, report, group)
         # A member that has just been evicted has met nobody, and must still plan what its group does.
         pairs = self._group.decide("the result of a meeting", lambda: [*gathered.items()])
         reports = {worker: _Report(*fields) for worker, fields in pairs}

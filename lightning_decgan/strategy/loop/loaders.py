@@ -55,7 +55,7 @@ class Loaders:
 
     def __init__(self, run: Run, engine: Engine) -> None:
         self._run, self._engine = run, engine
-        self._trainer, self._world = run.trainer, engine.peers.world
+        self._trainer, self._world = run.trainer, engine._peers.world
         self.length = math.inf
         self.batch_size = 0
         self.samples = 1.0
@@ -252,7 +252,7 @@ class Loaders:
 
     def _compare_first_batches(self, batch: Any) -> None:
         """Warn if another worker began with the same batch: then the data is not split, or is split by an old rank."""
-        mesh = self._engine.peers.mesh
+        mesh = self._engine._peers.mesh
         if self.samplers or self._fetched > _COMPARED_BATCHES or not self._engine.plan.may_miss_batches:
             return
         if self._run.sites.is_private:

@@ -64,11 +64,11 @@ class Loop:
         checkpoints: Checkpoints,
     ) -> None:
         self._run, self._engine = run, engine
-        self._trainer, self._world = run.trainer, engine.peers.world
+        self._trainer, self._world = run.trainer, engine._peers.world
         self._logs, self._evaluations, self._checkpoints = logs, evaluations, checkpoints
         self._progress = self._trainer.fit_loop.epoch_loop.batch_progress
         self._may_miss_batches = engine.plan.may_miss_batches
-        self._stop = Stop(engine.peers)
+        self._stop = Stop(engine._peers)
         self._is_stop_agreed = False
         self._time_limits = TimeLimits(self._trainer)
         self._step_counts: StepCounts | None = None  # only a step of the user's can leave out an optimizer's
@@ -347,7 +347,7 @@ class Loop:
         if self._notices.is_due_each_epoch:
             self.edits.open()
         if self._engine.plan.may_skip:
-            self._engine.broadcasts.drop_older(self._engine.steps)
+            self._engine._broadcasts.drop_older(self._engine.steps)
         with self._evaluations.ending_epoch():
             self._logs.end_epoch()
             original()
@@ -385,11 +385,11 @@ class Loop:
             if self._may_miss_batches:
                 self._checkpoints.bring_to_first()
         run.begin_stage(Stage.OVER)
-        engine.drift.see_end(engine.steps)
+        engine._drift.see_end(engine.steps)
 
     def after_last_hooks(self) -> None:
         """Average again if the `on_train_end` hooks have changed the weights, for example to a moving average."""
-        consensus, peers = self._engine.consensus, self._engine.peers
+        consensus, peers = self._engine.consensus, self._engine._peers
         is_changed = not consensus.is_applied or consensus.is_changed()
         are_changed = peers.collectives.gather_values("the end", is_changed)
         if are_changed.keys() < {*peers.world.workers}:  # a worker that was lost in the hooks may have been rank 0

@@ -44,7 +44,7 @@ class Newcomers:
         self._run, self._engine, self._adapter = run, engine, adapter
         self._epochs, self._loaders, self._skipping, self._rates = epochs, loaders, skipping, rates
         self._time_limits, self._step_counts = time_limits, step_counts
-        self._trainer, self._mesh, self._world = run.trainer, engine.peers.mesh, engine.peers.world
+        self._trainer, self._mesh, self._world = run.trainer, engine._peers.mesh, engine._peers.world
         self._join_states = JoinStates(engine, self._describe)
         self._join_state: dict[str, Any] | None = None  # kept until this joining worker reaches the epoch that it names
         self._until_first_batch = ExitStack()  # holds what is undone before a joining worker's first batch
@@ -105,7 +105,7 @@ class Newcomers:
         """Wait for this worker's join state. If all others have gone meanwhile, make one from the furthest record."""
         if (join_state := self._join_states.wait()) is not None:
             return join_state
-        own_record = self._engine.joiner.own_record()
+        own_record = self._engine._joiner.own_record()
         self._engine.clock.drop_lost_progress()
         clock = self._engine.clock
         furthest = BatchRecord._make(self._engine.group.decide("a look at the run", lambda: clock.furthest))

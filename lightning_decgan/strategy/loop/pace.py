@@ -49,7 +49,7 @@ class Pace:
         self._epochs, self._batches, self._skipping = epochs, batches, skipping
         self._rates, self._newcomers, self._logs = rates, newcomers, logs
         self._trainer = run.trainer
-        self._mesh, self._world, self._group = engine.peers.mesh, engine.peers.world, engine.group
+        self._mesh, self._world, self._group = engine._peers.mesh, engine._peers.world, engine.group
 
     def wait_for_batch(self) -> bool:
         """Return true when this worker should train the next batch, or false if it has skipped ahead instead."""
@@ -128,7 +128,7 @@ class Pace:
 
         def has_news() -> bool:
             # Another idle worker may have got the record first, and may already wait in a collective after the batch.
-            is_in_batch = not engine.peers.collectives.awaited.keys().isdisjoint(self._workers_to_follow())
+            is_in_batch = not engine._peers.collectives.awaited.keys().isdisjoint(self._workers_to_follow())
             is_awaited = is_in_batch or self._epochs.is_called or self._batches.is_early_end_told()
             return is_awaited or engine.clock.furthest.position > position or self._newcomers.is_waiting
 
@@ -160,7 +160,7 @@ class Pace:
         moment = (*last.position, 0)
         if self._world.moment != moment:
             self._world.enter(moment)
-        self._engine.pacing.note_progress(last.steps)
+        self._engine._pacing.note_progress(last.steps)
 
     @property
     def _position(self) -> tuple[int, int]:

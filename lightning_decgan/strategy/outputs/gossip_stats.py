@@ -46,12 +46,12 @@ class Monitoring(AssignableSettings):
     @property
     def last_report(self) -> GossipReport | None:
         """The costs and measurements of this worker's last finished exchange."""
-        return self.run.engine.gossiper.last_report if self.run.engine else None
+        return self.run.engine._gossiper.last_report if self.run.engine else None
 
     @property
     def totals(self) -> GossipTotals:
         """Sums over this worker's finished exchanges."""
-        return self.run.engine.gossiper.totals if self.run.engine else GossipTotals()
+        return self.run.engine._gossiper.totals if self.run.engine else GossipTotals()
 
     @property
     def bytes_sent(self) -> int:
@@ -67,7 +67,7 @@ class Monitoring(AssignableSettings):
     @property
     def learning_rates(self) -> dict[str, float]:
         """The learning rates of this worker's last steps with all factors, such as `{"lr-Adam": 0.002}`."""
-        return self.run.engine.optimizers.used_rates() if self.run.engine else {}
+        return self.run.engine._optimizers.used_rates() if self.run.engine else {}
 
     def log_learning_rates(self) -> None:
         """Write `learning_rates` to the Trainer's loggers, under `gossip/`."""
