@@ -138,7 +138,7 @@ class Recorder(RunSummary):
         modes = defaultdict[str, list[str]](list)
         for name, mode in (*monitors, *of_schedulers, *self._modes_of_metrics.items()):
             if mode is not None:
-                modes[name].append(mode)
+                modes[str(name)].append(mode)
         return super().summary(trainer) | {"monitors": [name for name, _ in monitors], "modes": modes}
 
     def _note_modes_of_metrics(self, trainer: Trainer) -> None:
