@@ -347,7 +347,7 @@ class Engine:
         self._prepare_exchange(share)
         self._exchange()
         # Only the leader has added increments. Its followers need them before they compute the next gradient.
-        self._replicas.broadcast("the gossip after a step", None, with_buffers=True)
+        self._replicas.after_gossip(is_urgent=bool(share) or not self._settings.overlap)
         self._broadcasts.after_step(self.steps + self._gossiper.step_offset, may_wait=not self.plan.may_skip)
         self._close_step()
         self._recorder.core_seconds += time.thread_time() - began
@@ -382,12 +382,11 @@ class Engine:
 
     def _exchange(self) -> None:
         """Count the step. The leader also finishes the last exchange, and hands a new snapshot to the gossip thread."""
+        self._freshness.count_step(self._optimizers.pace_factor)  # the snapshot takes this count of training along
         if not self.group.is_leader:
             self.move_to(self.steps + 1)
             return
-        # These two come before the snapshot: they decide its encoding, and the count of training that goes with it.
-        self._exchanges.update_compression()
-        self._freshness.count_step(self._optimizers.pace_factor)
+        self._exchanges.update_compression()  # this decides how the snapshot is encoded
 
         # This is the gossip itself: it counts the step, adds the remaining increments and takes the snapshot.
         with self._exchanges.timing():

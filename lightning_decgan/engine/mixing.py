@@ -50,7 +50,7 @@ class Mixer:
             with self._exchanges.timing(ends_step=False):
                 self._exchanges.gossiper.add_in_step(optimizer, stepping, self._exchanges.layout.by_hand)
         if has_increments:
-            self._replicas.broadcast("the gossip within a step", None)
+            self._replicas.after_update()
 
     def _watch(self, optimizer: Optimizer) -> None:
         if self._group.is_leader:

@@ -63,6 +63,7 @@ class Replicas:
         self._steps = 0
         self._repairs = 0
         self._were_apart = False
+        self._has_shared_update = False  # in this batch
 
     def begin_anew(self) -> None:
         """Compare the members before the next batch, as they may have loaded different states."""
@@ -94,6 +95,21 @@ class Replicas:
             self._repair([steps == min(missed) for steps in missed], with_optimizers=True)
         *_, leaders_value = reports[0]
         return leaders_value
+
+    def after_update(self) -> None:
+        """Give the followers the increments that the leader has added within an optimizer's step."""
+        self._has_shared_update = True
+        self.broadcast("the gossip within a step", None)
+
+    def after_gossip(self, is_urgent: bool) -> None:
+        """Give the followers what gossip has changed at the end of a batch.
+
+        If they have got the increments of the parameters that step, the rest waits for the broadcast before the next
+        batch, which saves a meeting. Buffers do not wait, and neither does anything that `is_urgent` on all members.
+        """
+        has_shared_update, self._has_shared_update = self._has_shared_update, False
+        if self._group.size == 1 or is_urgent or not has_shared_update or self._untrained():
+            self.broadcast("the gossip after a step", None, with_buffers=True)
 
     def broadcast[T](self, what: str, value: T, with_buffers: bool = False) -> T:
         """Give the followers what the leader's gossip has changed, and return the leader's `value`."""

@@ -1,6 +1,7 @@
 """The exchange: when neighbours swap their parameters, and what each of them adds.
 
 gossiper.py                when a worker gossips. Read this first
+turns.py                   when each parameter gets its increments
 rounds.py                  one exchange at equal pace, in rounds that all workers share
 asynchronous.py            exchanges whenever two workers are ready
 neighborhood.py, link.py   a worker's neighbours, and the messages to one of them
