@@ -5,7 +5,7 @@
 `examples/lora.py` trains distilgpt2 on the English dictionary in Debian's dict-gcide. Each machine has one core, a disk
 of its own, and a link with 20 Mbit/s up. Traffic is all that the kernels count, in both directions together.
 
-With a late join and a resume, the second machine's command is typed when the first has trained a tenth of its steps.
+With a late join and a resume, the second machine's command is typed when the first has begun to train.
 Both lose their power after the checkpoint in the middle, and the same commands are typed again.
 """
 
@@ -36,12 +36,13 @@ def write_text(file: Path) -> None:
     file.write_text("\n".join(" ".join(book[start : start + 500].split()) for start in starts), encoding="utf-8")
 
 
-def run_interrupted(first: Machine, second: Machine, address: str, script: Sequence[str], steps: int) -> None:
+def run_interrupted(first: Machine, second: Machine, address: str, script: Sequence[str]) -> None:
     """Let the second machine join late, cut the power of both in the middle, and start them again."""
     first.decgan("run", "--address", address, *script)
-    first.wait_for(r"Epoch 0:.*?(\d+)/", lambda step: int(step) >= steps // 10)
+    first.wait_for_file("outputs/lightning_logs")
     second.decgan("run", "--join", first.wait_for(r"--join (\S+)"), *script)
-    first.wait_for(r"Epoch 0:.*?(\d+)/", lambda step: int(step) > steps // 2)
+    first.wait_for_file("outputs/lora/last.ckpt")
+    time.sleep(3)  # they train a few steps more, which are lost
     second.kill()
     first.kill()
     first.decgan("run", "--address", address, *script)
@@ -69,12 +70,12 @@ def measure(case: Result, options: argparse.Namespace) -> Result:
             first.decgan("run", "--address", address, "--min-workers", "2", *script)
             second.decgan("run", "--join", first.wait_for(r"--join (\S+)"), *script)
         else:
-            run_interrupted(first, second, address, script, options.steps)
+            run_interrupted(first, second, address, script)
         for machine in machines:
             machine.finish()
         seconds, sent = time.time() - first.began, sum(machine.bytes_sent() for machine in machines)
     adapter = load_file(first.folder / "outputs/adapter/adapter_model.safetensors")
-    loss = float(first.wait_for(r"last validation loss: (\S+)"))
+    loss = float(first.wait_for(r"Last validation loss: (\S+)"))
     return {"loss": loss, "seconds": seconds, "bytes": sent, "adapter": sum(each.nbytes for each in adapter.values())}
 
 

@@ -69,9 +69,7 @@ def main() -> None:
     trainer.fit(module, training, validation, ckpt_path="last")
     if trainer.local_rank == 0:
         module.model.save_pretrained("outputs/adapter")
-        print(
-            f"The adapter is in outputs/adapter. Its last validation loss: {trainer.callback_metrics['val_loss']:.3f}"
-        )
+        print(f"The adapter is in outputs/adapter. Last validation loss: {trainer.callback_metrics['val_loss']:.3f}")
 
 
 if __name__ == "__main__":

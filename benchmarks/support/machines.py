@@ -58,6 +58,13 @@ class Machine:
                 raise WorkerFailed(f"the command has ended early: see {terminal}")
             time.sleep(1)
 
+    def wait_for_file(self, name: str) -> None:
+        """Return as soon as the machine's folder has this file."""
+        while not (self.folder / name).exists():
+            if self.has_ended():
+                raise WorkerFailed(f"the command in {self.folder} has ended without writing {name}")
+            time.sleep(1)
+
     def has_ended(self) -> bool:
         """Return whether the last command has ended."""
         return self._processes[-1].poll() is not None
