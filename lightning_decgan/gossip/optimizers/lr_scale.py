@@ -267,7 +267,7 @@ class LearningRateScale:
         if power != DEFAULT_POWER:
             return f"{line}; lr_scale=1 turns that off"
         if suitable_groups(optimizer):
-            word, gain = "slow_momentum=True (--slow-momentum)", "many workers on a slow network then learn sooner"
+            word, gain = "slow_momentum=True (--slow-momentum)", "a long run on a slow network then learns sooner"
         else:
             word, gain = "lr_scale='auto' (--lr-scale auto)", "that helps if your learning rate is low"
         return f"{line}. If your training is not adversarial, {word} makes that {workers**FULL_POWER:.2g}: {gain}"
