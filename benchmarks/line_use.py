@@ -200,7 +200,7 @@ def _gossip(millions: int) -> Result:
             time.sleep(STEP_SECONDS)
             optimizer.step()
             node.step()
-        return time.perf_counter(), node.engine._gossiper.totals.bytes_sent
+        return time.perf_counter(), node.engine.measurements.totals.bytes_sent
 
     before = train(WARM_SECONDS)
     with ThreadPoolExecutor(1) as thread:

@@ -28,9 +28,10 @@ from lightning_decgan.compat.exits import watch_exits
 from lightning_decgan.compat.lightning_api import PACKAGE, ClusterEnvironment, set_rank_zero
 from lightning_decgan.compat.patches import patch
 from lightning_decgan.engine import pending_passes
-from lightning_decgan.engine.connection import connect, refuse_to_join
+from lightning_decgan.engine.connection import Connection, connect
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.engine.driver import LoopDriver
+from lightning_decgan.engine.costs import OWN_PACE, Advice
+from lightning_decgan.engine.driver import LoopDriver, can_be_joined
 from lightning_decgan.engine.plain_loop import PlainLoop
 from lightning_decgan.engine.same_start import SameStart
 from lightning_decgan.engine.step_boundary import StepBoundary
@@ -39,14 +40,10 @@ from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.gossip.progress.clock import BatchRecord, move_schedules
 from lightning_decgan.gossip.seeding.seeds import RandomNumbers, draw_own_random_numbers
 from lightning_decgan.gossip.settings import Settings
-from lightning_decgan.gossip.sharing.policy import describe_error
-from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers import PeerError
-from lightning_decgan.peers.membership.status import Status
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
-from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.assignable import AssignableSettings
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
 from lightning_decgan.strategy.checkpoints.format import WholeFiles, damaged
@@ -66,6 +63,7 @@ else:
     from lightning_fabric.wrappers import _FabricModule
 
 _SEED_SPACING = 1 << 20  # the distance between two workers' seeds; a sampler adds the epoch to its seed
+_COUNT_BY_PROGRESS = "The loop must then count by fabric.strategy.progress"
 _TOO_LATE = (
     "a worker cannot join a Fabric loop that has begun: the loop counts its own steps. To begin on several machines"
     " together, start the first with decgan run --min-workers N. To join at any time, let the loop go by"
@@ -117,7 +115,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         self._backward_sync_control: Any = SimpleNamespace(no_backward_sync=self._no_sync)
         self._modules = ModuleList()
         self._loop = PlainLoop(self._modules, [], [])
-        self._peers: Peers | None = None
+        self._connection: Connection | None = None
         self._driver: LoopDriver | None = None
         self._draws: RandomNumbers | None = None
         self._same_start: SameStart | None = None
@@ -132,7 +130,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
     @property
     @override
     def _has_begun(self) -> bool:
-        return self._peers is not None
+        return self._connection is not None
 
     # ---- for the loop ----
 
@@ -157,7 +155,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         """Restore the progress from a `state_dict`, before the first step."""
         if self._driver is not None:
             raise RuntimeError("the strategy must be loaded before the first step, and before its progress is read")
-        self._loop.steps = state["progress"]
+        self._loop.resume_at(state["progress"])
 
     # ---- this worker ----
 
@@ -184,12 +182,12 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
     @property
     def global_rank(self) -> int:
         """This worker's rank among the workers that currently take part."""
-        return self.cluster_environment.global_rank() if self._peers is None else self._peers.world.rank
+        return self.cluster_environment.global_rank() if self._connection is None else self._connection.world.rank
 
     @property
     def world_size(self) -> int:
         """The number of workers that currently take part."""
-        return self.cluster_environment.world_size() if self._peers is None else self._peers.world.size
+        return self.cluster_environment.world_size() if self._connection is None else self._connection.world.size
 
     @property
     @override
@@ -211,10 +209,10 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         because a slow worker would fall behind on a fixed share.
         """
         if self.settings.pace == "equal":
-            sites = self._peers and Sites(self._peers, self.settings)
+            sites = self._connection and self._connection.sites
             rank, size = sites.place if sites and sites.has_own_data else (self.global_rank, self.world_size)
             return {"num_replicas": size, "rank": rank}
-        worker = self.global_rank if self._peers is None else self._peers.mesh.worker
+        worker = self.global_rank if self._connection is None else self._connection.worker
         seed = int(os.environ.get("PL_GLOBAL_SEED", "0")) + worker * _SEED_SPACING
         return {"num_replicas": 1, "rank": 0, "seed": seed}
 
@@ -249,13 +247,13 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         if type(self.checkpoint_io) is not _Checkpoints:
             follow_plugin(self.checkpoint_io)
         place = partial(start.find_place, environment, self.num_nodes, "")
-        self._peers = connect(settings, environment.world_size(), place)
+        self._connection = connect(settings, environment.world_size(), place)
         # What `fabric.setup` returns passes this call on to DDP's wrapper, which does not exist here.
         patch(_FabricModule, register_comm_hook=ignore_comm_hook)
         if environment.world_size() > 1:
             watch_exits()
-        if settings.pace == "equal" and self._peers.world.is_outside and not _can_be_joined(self._peers):
-            self._refuse_if_late(self._peers)
+        if settings.pace == "equal" and self._connection.world.is_outside and not can_be_joined(self._connection):
+            self._refuse_if_late(self._connection)
         set_rank_zero(self.global_rank)
 
     @override
@@ -266,9 +264,9 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         and how much weight each data set gets.
         """
         allow_default_device(dataloader)
-        if self._peers is not None and not self._has_published:
+        if self._connection is not None and not self._has_published:
             is_compared = self.settings.data is None and self.settings.plan.may_have_sites
-            Sites(self._peers, self.settings).publish(own_data.describe(dataloader, is_compared))
+            self._connection.sites.publish(own_data.describe(dataloader, is_compared))
             self._has_published = True
             self._sampler = sampler_of(dataloader)
         return dataloader
@@ -279,12 +277,12 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
 
     @override
     def setup_module(self, module: Module) -> Module:
-        assert self._peers is not None
-        Sites(self._peers, self.settings).start_alike(module)
+        assert self._connection is not None
+        self._connection.sites.start_alike(module)
         if self._same_start is None:
             may_skip, has_scaler = self.settings.pace == "own", getattr(self.precision, "scaler", None) is not None
             # Each machine's checkpoint holds its own optimizers, which may have left out different steps.
-            self._same_start = SameStart(self._peers, may_skip, counts_steps=not (may_skip or has_scaler))
+            self._same_start = SameStart(self._connection, may_skip, counts_steps=not (may_skip or has_scaler))
         self._same_start.add(parameter for parameter in module.parameters() if parameter.requires_grad)
         self._modules.append(module)
         if not self._loop.optimizers():
@@ -313,9 +311,9 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         """Run a backward pass. A group is formed after the first one, whose gradients it then averages."""
         super().backward(*args, **kwargs)
         if self._driver is None and self._loop.optimizers() and self._may_have_group:
-            gradients = self._begin().engine._gradients
+            engine = self._begin().engine
             for optimizer in self._loop.optimizers():
-                gradients.complete(optimizer, is_step=False)
+                engine.average_gradients(optimizer)
 
     @property
     def _may_have_group(self) -> bool:
@@ -328,7 +326,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         if not (enabled and self._may_have_group and self._loop.optimizers()):
             return nullcontext()
         module = getattr(module, "_orig_mod", module)  # Fabric may have compiled it again
-        return self._begin().engine._gradients.sync.no_sync(module)
+        return self._begin().engine.gradient_sync.no_sync(module)
 
     @override
     def optimizer_step(self, optimizer: Any, **kwargs: Any) -> Any:
@@ -369,27 +367,27 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         """Return the driver, creating it on first use, because models and optimizers may be set up one by one."""
         if self._driver is not None:
             return self._driver
-        if self._peers is None or not self._loop.optimizers():
+        if self._connection is None or not self._loop.optimizers():
             raise RuntimeError("there is no progress yet: call fabric.setup(model, optimizer) first")
         if self.settings.plan.may_join and self.settings.pace == "equal" and not reads_progress:
             # With fewer than `min_workers`, training pauses until others join. Here none can, so never pause.
             self.settings.min_workers = 1
-            self._refuse_if_late(self._peers)
-        self._peers.mesh.tell(reads_progress=reads_progress)
+            self._refuse_if_late(self._connection)
+        self._connection.directory.publish(reads_progress=reads_progress)
         if (earlier := DecentralizedGossipStrategy._gossiping) is not None:
             earlier._end()
-        self._peers.begin_session()
+        self._connection.begin_session()
         plan = replace(self.settings.plan, has_own_counts=self.settings.pace == "equal" and not reads_progress)
-        driver = self._driver = LoopDriver(self._loop, self._peers, self.settings, self._same_start, plan)
-        driver.engine._replicas.scaler = getattr(self.precision, "scaler", None)
+        driver = self._driver = LoopDriver(self._loop, self._connection, self._same_start, plan=plan)
         DecentralizedGossipStrategy._gossiping = self
         # Fabric has no hook for the end of training. `atexit` would run too late, because Python first waits for the
         # gossip thread.
         threading._register_atexit(self._end_process, os.getpid())  # type: ignore[attr-defined]
         if self._same_start is not None:
             self._same_start.tell(self._loop.optimizers(), self._loop.steps, waits=True)
-        is_late = self._peers.world.is_outside
-        driver.begin(self._has_published)
+        is_late = self._connection.world.is_outside
+        advice = Advice(OWN_PACE if reads_progress else f"{OWN_PACE}. {_COUNT_BY_PROGRESS}")
+        driver.begin(advice, self._has_published, getattr(self.precision, "scaler", None))
         steps = driver.engine.steps
         set_rank_zero(self.global_rank)
         # A worker that joins late has copied its schedulers from a running worker, which was inside `optimizer.step`
@@ -398,20 +396,18 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
             counts = [count + 1 if count == steps - 1 else count for count in self._loop.batch_record().schedules]
             move_schedules(self._loop.schedulers, [], BatchRecord(schedules=counts))
         self._seed(driver.engine, is_late)
-        if not reads_progress and driver.engine._slow_machine.advice:
-            driver.engine._slow_machine.advice += ". The loop must then count by fabric.strategy.progress"
         return driver
 
-    def _refuse_if_late(self, peers: Peers) -> None:
-        if peers.world.is_outside:
-            refuse_to_join(peers, _TOO_LATE)
+    def _refuse_if_late(self, connection: Connection) -> None:
+        if connection.world.is_outside:
+            connection.refuse_to_join(_TOO_LATE)
 
     def _seed(self, engine: Engine, is_late: bool) -> None:
         """Leave the script's seeds as DDP would, unless workers skip steps: then seed them as a `Node` does."""
         if self.settings.pace == "own":
-            draw_own_random_numbers(engine._peers.mesh.worker, engine.steps)
+            draw_own_random_numbers(engine.connection.worker, engine.steps)
             return
-        draws = self._draws = RandomNumbers(engine._peers, engine._gossiper.vector.device)
+        draws = self._draws = engine.connection.make_random_numbers(engine.device)
         draws.mention_same_noise("call torch.manual_seed(seed + fabric.global_rank) after fabric.setup")
         draws.begin()
         if is_late:
@@ -441,12 +437,12 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
     @override
     def save_checkpoint(self, path: Any, *args: Any, **kwargs: Any) -> None:
         self.average()
-        if self._peers is not None:
-            self._peers.world.refresh()  # the first worker may have been lost since the last step
+        if self._connection is not None:
+            self._connection.world.refresh()  # the first worker may have been lost since the last step
         write = partial(super().save_checkpoint, path, *args, **kwargs)
         write()
-        if self._peers is not None:
-            save_on_each_machine(self._peers, str(path), self._loop.steps, write, self.checkpoint_io)
+        if self._connection is not None:
+            save_on_each_machine(self._connection, str(path), self._loop.steps, write, self.checkpoint_io)
 
     @override
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
@@ -481,8 +477,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         if pid != os.getpid() or self._driver is None:  # a loader's forked process runs this at its exit too
             return
         error = getattr(sys, "last_value", None)
-        if isinstance(error, Exception) and not isinstance(error, PeerError) and not self.settings.plan.may_join:
-            self._driver.engine._peers.mesh.fail(describe_error(error, self._driver.engine._sites.is_private))
+        self._driver.engine.connection.fail_others(error)
         self._end(is_over=error is None)
 
 
@@ -498,17 +493,6 @@ def _watch_forward_passes() -> None:
         return output
 
     patch(_FabricModule, forward=forward)
-
-
-def _can_be_joined(peers: Peers) -> bool:
-    """Wait until the run's loop has begun, and return whether it goes by `progress`."""
-
-    def statuses() -> list[Status]:
-        of_others = peers.mesh.statuses(peers.mesh.view.workers).values()
-        return [status for status in of_others if "reads_progress" in status or "furthest" in status]
-
-    peers.mesh.wait(lambda: statuses() or not peers.mesh.view.workers, list, "to begin their loop")
-    return any(status.get("reads_progress") for status in statuses())
 
 
 class _Checkpoints(WholeFiles):

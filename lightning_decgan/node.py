@@ -9,13 +9,11 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from lightning_decgan.engine import plain_loop
+from lightning_decgan.engine.costs import Advice
 from lightning_decgan.engine.driver import LoopDriver
 from lightning_decgan.engine.same_start import SameStart
 from lightning_decgan.gossip.seeding.own_numbers import OwnNumbers
 from lightning_decgan.gossip.settings import Settings
-from lightning_decgan.gossip.workers.sites import Sites
-from lightning_decgan.launch.journal import Note
-from lightning_decgan.peers.errors import name_of_failure
 
 
 class Node:
@@ -63,18 +61,18 @@ class Node:
             raise TypeError(f"optimizers must be a list such as [optimizer], found {type(optimizers).__name__}")
         checked_settings = Settings(**settings)
         self._loop = plain_loop.PlainLoop(module, optimizers, schedulers)
-        peers = plain_loop.connect(checked_settings)
-        peers.begin_session()
-        sites = Sites(peers, checked_settings)
+        connection = self._connection = plain_loop.connect(checked_settings)
+        connection.begin_session()
+        sites = connection.sites
         sites.sharing(module).declarations.check()  # before anything is sent
         sites.start_alike(module)
-        self._same_start = SameStart(peers, may_skip=checked_settings.pace == "own", counts_steps=False)
+        self._same_start = SameStart(connection, may_skip=checked_settings.pace == "own", counts_steps=False)
         self._same_start.add(parameter for parameter in module.parameters() if parameter.requires_grad)
-        self._driver = LoopDriver(self._loop, peers, checked_settings, self._same_start)
+        self._driver = LoopDriver(self._loop, connection, self._same_start)
         self.engine = self._driver.engine
-        self._has_joined = peers.world.is_outside
-        self._driver.begin()
-        self._numbers = OwnNumbers(lambda: (peers.mesh.worker, self.engine.steps))
+        self._has_joined = connection.world.is_outside
+        self._driver.begin(Advice())
+        self._numbers = OwnNumbers(lambda: (connection.worker, self.engine.steps))
 
     @property
     def progress(self) -> int:
@@ -84,12 +82,12 @@ class Node:
     @property
     def rank(self) -> int:
         """This worker's rank among the present workers; rank 0 should log and save. It changes only in `step`."""
-        return self.engine._peers.world.rank
+        return self._connection.world.rank
 
     @property
     def world_size(self) -> int:
         """How many workers take part. It changes only in `step`."""
-        return self.engine._peers.world.size
+        return self._connection.world.size
 
     def step(self, samples: int = 1) -> None:
         """Gossip, and begin the next step. Call this after each batch, when all optimizers have stepped.
@@ -121,14 +119,7 @@ class Node:
 
         The result holds only tensors and plain values. The tensors are not copied, so further training changes them.
         """
-        self.engine._launcher.journal.add(Note.STATE_TAKEN, text=str(self.engine.steps))
-        gossip = self.engine._exchanges.state_dict() if self.engine._settings.plan.has_shards else None
-        return {
-            **self._loop.state_dict(),
-            "worker": self.engine._peers.mesh.worker,
-            "workers": self.world_size,
-            "gossip": gossip,
-        }
+        return self._driver.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from the `state_dict` of any worker; all workers must call this before the first step.
@@ -136,19 +127,11 @@ class Node:
         A worker that has joined a run in progress has received a newer state, and takes only what stays at its site.
         """
         if self._has_joined:
-            self.engine._sharing.load_own_part(state["state_dict"])
-            self._loop.lacking = []
+            self._loop.load_own_part(state["state_dict"])
             return
         self._loop.load_state_dict(state)
         self._same_start.tell(self._loop.optimizers(), self._loop.steps)
-        # The gossip is resumed only if every worker has got its own state, from a run of the same size.
-        worker = self.engine._peers.mesh.worker
-        is_own_state = state["gossip"] and (state["worker"], state["workers"]) == (worker, self.world_size)
-        if all(self.engine._peers.collectives.gather_values("load_state_dict", bool(is_own_state)).values()):
-            self.engine._exchanges.resume(state["gossip"])
-        else:
-            self.engine._gossiper.exchange.begin_outer_step()
-        self._driver.begin_step()
+        self._driver.resume_gossip(state)
         self._numbers.follow_resume()
 
     def close(self) -> None:
@@ -157,7 +140,7 @@ class Node:
             self._driver.wait_for_group()
             self.engine.end()
             self.average()
-            self.engine._drift.see_end(self.engine.steps)
+            self.engine.warn_if_apart()
         finally:
             self._release()
 
@@ -172,5 +155,5 @@ class Node:
         if error is None:
             self.close()
         else:
-            self.engine._peers.mesh.error_name = name_of_failure(error)
+            self._connection.name_failure(error)
             self._release()

@@ -88,8 +88,7 @@ class EmulatedClock(Callback):
             return
         assert strategy.engine is not None
         self.line.delays_swaps = not strategy.settings.plan.in_rounds
-        strategy.peers.mesh.line = self.line
-        strategy.engine._gossiper.emulated_step_seconds = self.line.step_seconds
+        strategy.engine.emulate(self.line)
         self._counted = _gossip_counts(strategy)
 
     def _gossip_seconds(self, strategy: DecentralizedGossipStrategy) -> float:
@@ -103,10 +102,10 @@ class EmulatedClock(Callback):
 
 
 def _line_of(strategy: Any) -> EmulatedLine | None:
-    owner = strategy.peers.mesh if isinstance(strategy, DecentralizedGossipStrategy) else strategy
+    owner = strategy.connection if isinstance(strategy, DecentralizedGossipStrategy) else strategy
     return getattr(owner, "line", None)
 
 
 def _gossip_counts(strategy: DecentralizedGossipStrategy) -> tuple[float, int, int]:
     assert strategy.engine is not None
-    return strategy.engine._recorder.core_seconds, strategy.totals.bytes_sent, strategy.totals.rounds
+    return strategy.engine.measurements.core_seconds, strategy.totals.bytes_sent, strategy.totals.rounds

@@ -244,7 +244,7 @@ class RunSummary(Callback):
             "images_per_second": round(images / training_seconds, 1) if training_seconds > 0 else None,
             "share_per_worker": self._gathered.get("shares"),
             **{f"{name}_per_worker": self._gathered.get(name) for name in ("bytes_sent", *COUNTERS)},
-            "machines": engine._recorder.machines if engine else None,
+            "machines": engine.measurements.machines if engine else None,
             "lost_workers": list(getattr(strategy, "lost_workers", ())),
             "events": self._gathered.get("events", [vars(event) for event in getattr(strategy, "events", ())]),
             **{name: getattr(strategy, name, None) for name in ("consensus_distance", "relative_consensus_distance")},

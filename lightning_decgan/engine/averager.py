@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from typing import NamedTuple
 
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.gossip.averaging.consensus import Consensus
@@ -21,6 +22,20 @@ from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.waits import Wait, waiting
 
 _log = logging.getLogger("lightning_decgan")
+
+
+class Forecast(NamedTuple):
+    """What speaks for and against a mean on one worker.
+
+    Attributes:
+        seconds: how long the mean would take at this worker's bandwidth.
+        lag: how many steps this worker has missed since the last mean.
+        moving_averages: how many weights it has changed since then without an optimizer.
+    """
+
+    seconds: float
+    lag: Lag
+    moving_averages: int
 
 
 class Averager:
@@ -61,6 +76,11 @@ class Averager:
         if self._roster.skips:
             return Lag.STEADY
         return Lag.PAST
+
+    def forecast(self) -> Forecast:
+        """Return what a mean would cost now, and how much this worker needs one."""
+        seconds = self._roster.average_seconds(self._gossiper.vector.size_bytes)
+        return Forecast(seconds, self.lag, len(self._consensus.inventory.moving_averages()))
 
     @waiting(Wait.MEANS)
     def take(self, mass: float) -> None:

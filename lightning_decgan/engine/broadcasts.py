@@ -43,17 +43,25 @@ Buffers = dict[str, Tensor]
 class Broadcasts:
     """One worker's part in these broadcasts. All members of a group must make the same calls.
 
+    `left_out` holds the ids of further buffers that each worker keeps.
+
     Attributes:
-        left_out: the ids of further buffers that each worker keeps.
         seconds: how long this worker has waited for the first.
     """
 
     def __init__(
-        self, module: Module, peers: Peers, sites: Sites, layout: Layout, group: Group, roster: Roster
+        self,
+        module: Module,
+        peers: Peers,
+        sites: Sites,
+        layout: Layout,
+        group: Group,
+        roster: Roster,
+        left_out: Collection[int],
     ) -> None:
         self._module, self._sites, self._layout, self._group, self._roster = module, sites, layout, group, roster
         self._mesh, self._world, self._collectives = peers.mesh, peers.world, peers.collectives
-        self.left_out: Collection[int] = ()
+        self._left_out = left_out
         self.seconds = 0.0
         self._is_needed = False
         self._checksums: dict[str, str] = {}
@@ -110,7 +118,7 @@ class Broadcasts:
 
     def _buffers(self) -> Buffers:
         """Return the buffers that must agree, and that nothing else keeps equal."""
-        left_out = statistics(self._module).union(self.left_out)
+        left_out = statistics(self._module).union(self._left_out)
         for codebook in self._layout.codebooks.values():
             left_out.update(map(id, codebook.layer.buffers()))
         named = self._module.named_buffers()

@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -36,13 +36,15 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from lightning_decgan.engine.averager import Averager
+from lightning_decgan.engine.averager import Averager, Forecast
 from lightning_decgan.engine.broadcasts import Broadcasts
-from lightning_decgan.engine.costs import Recorder, SlowMachine, explain_lockstep
+from lightning_decgan.engine.connection import Connection
+from lightning_decgan.engine.costs import Advice, Recorder, SlowMachine, explain_lockstep
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.engine.gradients import Gradients
 from lightning_decgan.engine.influence import Influence
 from lightning_decgan.engine.joiner import EngineParts, Joiner
+from lightning_decgan.engine.measurements import Measurements
 from lightning_decgan.engine.mixing import Mixer
 from lightning_decgan.engine.replicas import Replicas
 from lightning_decgan.engine.same_start import SameStart
@@ -50,6 +52,7 @@ from lightning_decgan.gossip import EventLog
 from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.isolation import Isolation
+from lightning_decgan.gossip.exchange.rounds import Tamper
 from lightning_decgan.gossip.exchange.stall import StallWarning
 from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.model import consistency
@@ -61,7 +64,6 @@ from lightning_decgan.gossip.plan import Plan
 from lightning_decgan.gossip.progress.clock import BatchRecord, Clock, Position
 from lightning_decgan.gossip.progress.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.progress.pacing import Pacing
-from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.tensors.codebooks import start_together
 from lightning_decgan.gossip.workers.grouping import Grouping
 from lightning_decgan.gossip.workers.roster import Roster
@@ -72,7 +74,7 @@ from lightning_decgan.peers.membership.members import FAILED, State
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
-from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.transport.emulation import EmulatedLine
 from lightning_decgan.peers.transport.waits import Wait, waiting
 from lightning_decgan.utils.temporary import changed
 
@@ -88,10 +90,10 @@ class Engine:
 
     Args:
         training: the front end's model, optimizers and progress. The model must have the first worker's weights.
-        peers: the connections to the other workers.
-        settings: the user's settings.
+        connection: the other workers, and the user's settings.
         plan: how the workers keep in step; by default as the settings say.
         trained: parameters that gossip from the start, although their optimizers are not known yet.
+        own_buffers: the ids of further buffers that each worker keeps for itself.
         interrupt: is called during long waits, and may raise.
         same_start: compares what the workers have loaded. A Trainer needs none, as it sends its checkpoint to all.
     """
@@ -99,16 +101,17 @@ class Engine:
     def __init__(
         self,
         training: Training,
-        peers: Peers,
-        settings: Settings,
+        connection: Connection,
         *,
         plan: Plan | None = None,
         trained: Iterable[Tensor] = (),
+        own_buffers: Collection[int] = (),
         interrupt: Callable[[], None] = lambda: None,
         same_start: SameStart | None = None,
     ) -> None:
-        self._peers = peers
-        self._settings = settings
+        self.connection = connection
+        peers = self._peers = connection._peers
+        settings = self._settings = connection._settings
         self._training = training
         self.plan = plan or settings.plan
         self._interrupt = interrupt
@@ -132,7 +135,7 @@ class Engine:
         self.roster = Roster(mesh, self.events, self._sites.among)
         self._influence = Influence(peers, settings, self.group, self.roster)
         self.clock = Clock(mesh, is_shared=False)
-        self._pacing = Pacing(peers, self.clock, self.roster)
+        self.pacing = Pacing(peers, self.clock, self.roster)
         self._freshness = Freshness()
         self._freshness_watch = FreshnessWatch(self._freshness, mesh, self.roster, self.events, settings.gossip_every)
         self._batches_with_collectives = 0  # counts consecutive batches only
@@ -181,12 +184,16 @@ class Engine:
             exchanges=self._exchanges,
             group=self.group,
             roster=self.roster,
-            pacing=self._pacing,
+            pacing=self.pacing,
             freshness_watch=self._freshness_watch,
             drift=self._drift,
         )
-        self._broadcasts = Broadcasts(module, peers, self._sites, self._layout, self.group, self.roster)
+        self._broadcasts = Broadcasts(module, peers, self._sites, self._layout, self.group, self.roster, own_buffers)
         self.consensus.broadcasts = self._broadcasts
+        self.gradient_sync = self._gradients.sync
+        self.measurements = Measurements(
+            settings, self._exchanges, self._optimizers, self._recorder, self.roster, self.group
+        )
         parts = EngineParts(
             peers=peers,
             sharing=self._sharing,
@@ -197,7 +204,7 @@ class Engine:
             freshness=self._freshness,
             gossiper=self._gossiper,
             group=self.group,
-            pacing=self._pacing,
+            pacing=self.pacing,
             replicas=self._replicas,
             roster=self.roster,
             interrupt=interrupt,
@@ -209,7 +216,7 @@ class Engine:
         collectives.outlive_losses = self.plan.outlives_losses
         collectives.only_root_waits = self.plan.only_root_waits
         collectives.before = self._before_collective
-        collectives.after = self._gossiper.go_on
+        collectives.after = self._after_collective
         swaps.open(settings.plan.in_rounds)
 
     def _compare_workers(self, module: Module) -> dict[str, Any]:
@@ -238,6 +245,33 @@ class Engine:
         """The number of steps that the run has done, including those that this worker has skipped."""
         return self._gossiper.totals.steps
 
+    @property
+    def device(self) -> torch.device:
+        """The device of the tensors that gossip."""
+        return self._gossiper.vector.device
+
+    @property
+    def is_in_batch(self) -> bool:
+        """Whether a batch has begun and not ended."""
+        return self._optimizers.is_training
+
+    @property
+    def stepped_optimizers(self) -> Collection[Optimizer]:
+        """The optimizers that have stepped since the last batch began."""
+        return self._optimizers.stepped
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether this worker has joined with weights that are older than its step, and still has them."""
+        return self._freshness.is_catching_up
+
+    @property
+    def rounds_may_be_late(self) -> bool:
+        """Whether workers that swap in rounds may be at different exchanges when they meet, unless they `settle`."""
+        return self.plan.in_rounds and self._gossiper.may_be_late
+
+    # ---- the start ----
+
     def move_to(self, steps: int) -> None:
         """Set the number of steps, as after a skip, a join or a resume. Otherwise only `Gossiper.step` changes it."""
         self._gossiper.totals.steps = steps
@@ -259,10 +293,16 @@ class Engine:
         """Let slower workers skip steps, because the program has declared that harmless. Call this before `begin`."""
         self.plan = replace(self.plan, may_skip=True)
 
-    def begin(self, is_resumed: bool = False, may_end_apart: bool = False) -> None:
+    def emulate(self, line: EmulatedLine) -> None:
+        """Send all messages through an emulated uplink, and size them for its steps."""
+        self._peers.mesh.line = line
+        self._gossiper.emulated_step_seconds = line.step_seconds
+
+    def begin(self, advice: Advice, is_resumed: bool = False, may_end_apart: bool = False) -> None:
         """Start the training; a worker that arrives after the run has begun joins it here.
 
         Args:
+            advice: what the front end's user can do about costly waits.
             is_resumed: whether the gossip has been restored from a checkpoint.
             may_end_apart: whether workers may end an epoch after different steps without knowing it.
         """
@@ -271,9 +311,9 @@ class Engine:
         self._peers.collectives.is_by_moment = self.plan.pairs_by_moment
         self.clock.is_shared = self.plan.shares_progress
         self.roster.may_skip = self.plan.may_skip
-        if self.plan.may_skip or not self._settings.overlap or self._settings.is_emulated:
-            self._slow_machine.advice = None
-        self._recorder.begin()
+        is_quiet = self.plan.may_skip or not self._settings.overlap or self._settings.is_emulated
+        self._slow_machine.begin(None if is_quiet else advice.on_slow_machine)
+        self._recorder.begin(advice.on_means)
         mesh.on("about", lambda message: message.head == session and self._about)
         self._launcher.restart.note_begin()
         if self._exchanges.may_use_auto and not is_resumed:  # hooks may have set the weights since this engine was made
@@ -304,6 +344,7 @@ class Engine:
         self._replicas.compare()
         self._gradients.watch_parameters()
         self.roster.stopwatch.start(self._gossiper.vector.device)
+        self._optimizers.stepped.clear()
         self._steps_before_batch = self.steps
         self._waited_seconds_before_batch = self._waited_seconds
 
@@ -327,6 +368,10 @@ class Engine:
         for_gossip = self._gossiper.totals.wait_seconds if self.plan.in_rounds else 0.0
         return self._peers.collectives.seconds + self._broadcasts.seconds + for_gossip
 
+    def average_gradients(self, optimizer: Optimizer) -> None:
+        """Average an optimizer's gradients in the group now, after a backward pass from before the group was formed."""
+        self._gradients.complete(optimizer, is_step=False)
+
     def correct_gradients(self, optimizer: Optimizer, scaler: Any = None) -> None:
         """Correct the gradients for this site's data now, and not in the step. See `Node.correct_gradients`."""
         is_corrected = self._gradients.complete(optimizer, is_step=False, value=self._is_correction_valid())
@@ -337,11 +382,13 @@ class Engine:
             loss_scale = scaler.scale(torch.ones((), device=self._gossiper.vector.device))
         self._correction.subtract(optimizer, loss_scale)
 
-    def gossip(self) -> None:
+    def gossip(self, tamper: Tamper | None = None) -> None:
         """Finish the last exchange and start the next one. Call this when all optimizers have stepped.
 
-        docs/architecture.md has a diagram of these phases, and of the threads that work meanwhile.
+        docs/architecture.md has a diagram of these phases, and of the threads that work meanwhile. `tamper` corrupts
+        what is sent, for fault injection.
         """
+        self._gossiper.tamper = tamper
         began = time.thread_time()
         share = self._complete_update()
         self._prepare_exchange(share)
@@ -440,6 +487,10 @@ class Engine:
         if self.plan.shares_progress and not self._peers.world.is_outside:
             self.clock.publish(record or self._training.batch_record(), is_urgent)
 
+    def abort_batch(self) -> None:
+        """Give the optimizers their own learning rates back, after an error that may have come within a step."""
+        self._optimizers.close()
+
     def gossip_while_idle(self) -> None:
         """Keep this worker's weights near the others' while it has no data to train on."""
         steps = self.steps
@@ -457,7 +508,7 @@ class Engine:
         Call this between two batches if workers can miss batches (`Plan.may_miss_batches`).
         """
         self._serve_and_pause()
-        self._pacing.note_progress(self.steps)
+        self.pacing.note_progress(self.steps)
 
     def wait(self, ready: Callable[[], object], missing: Callable[[], Iterable[int]], purpose: str) -> None:
         """Wait between two batches, calling `between_batches` when needed; see `Mesh.wait` for the arguments.
@@ -487,18 +538,27 @@ class Engine:
 
     def wait_for_stragglers(self, or_until: Callable[[], bool] = lambda: False) -> None:
         """Wait until no worker that must train every step is too far behind this one, or until `or_until()` is true."""
-        self._pacing.note_progress(self.steps)
-        if self.group.ask("a look for stragglers", self._pacing.stragglers):
+        self.pacing.note_progress(self.steps)
+        if self.group.ask("a look for stragglers", self.pacing.stragglers):
             self.clock.flush()
-            self.wait(lambda: not self._pacing.stragglers() or or_until(), self._pacing.stragglers, "to catch up")
+            self.wait(lambda: not self.pacing.stragglers() or or_until(), self.pacing.stragglers, "to catch up")
 
     def choose_skipped(self, choose: Callable[[], list[BatchRecord]]) -> list[BatchRecord]:
         """Return the records of the batches that this worker's group skips, which its leader chooses."""
         chosen = self.group.ask("the choice of the next batch", choose)
         records = [BatchRecord(*fields) for fields in chosen]
         if records:
-            self._pacing.has_skipped = True
+            self.pacing.has_skipped = True
         return records
+
+    def end_epoch(self) -> None:
+        """Prepare for the hooks at the end of an epoch, which workers that skip have reached by different steps."""
+        if self.plan.may_skip:
+            self._broadcasts.drop_older(self.steps)
+
+    def join_again(self, reason: str) -> None:
+        """Take the run's state anew at the next `between_batches`, as if the others had evicted this worker."""
+        self._peers.mesh.join_again(reason)
 
     def update_members(self) -> None:
         """Record which workers have joined or left; raises `WorkerLost` if the run cannot continue after a loss."""
@@ -525,6 +585,21 @@ class Engine:
         self.roster.report(self.steps)
         self._sites.log_changes()
 
+    # ---- checkpoints ----
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of this worker's gossip, for an exact resume."""
+        return self._exchanges.state_dict()
+
+    def resume(self, state: Mapping[str, Any], average: Mapping[str, Any] | None = None) -> None:
+        """Restore the gossip from this worker's own `state_dict`. `average` is the mean that was saved with it."""
+        self._exchanges.resume(state, average)
+
+    def forget_weights(self) -> None:
+        """Drop the mean and the exchange in flight, because the model gets other weights."""
+        self.consensus.forget()
+        self._gossiper.forget()
+
     # ---- averages, and the end ----
 
     def _watch_updates(self) -> None:
@@ -537,11 +612,19 @@ class Engine:
         self._gossiper.settle()
         self._replicas.broadcast("the gossip before a mean", None)
 
-    def take_average(self) -> None:
-        """Compute the mean of all workers and store it in `consensus`; all workers must call this."""
+    def forecast_average(self) -> Forecast:
+        """Return what a mean would cost now, and how much this worker needs one."""
+        return self._averager.forecast()
+
+    def take_average(self, is_for_good: bool = False) -> None:
+        """Compute the mean of all workers and store it in `consensus`; all workers must call this.
+
+        With `is_for_good`, this worker has no more use for its own weights, which lets a slow line carry less.
+        """
         if self.plan.has_shards:  # a checkpoint then holds each member's own weights
             self.settle()
-        self._averager.take(self._influence.mass_in_mean())
+        with changed(self.consensus, is_for_good=is_for_good):
+            self._averager.take(self._influence.mass_in_mean())
         self._recorder.flush()
         if self._peers.world.moment[:1] != (LAST,):  # no setting avoids the last mean
             self._recorder.mention_costly_means(self.steps)
@@ -551,8 +634,7 @@ class Engine:
         if self._same_start is not None:
             self._same_start.tell(self._training.optimizers())
         with self._gossiper.reloads.updating():
-            with changed(self.consensus, is_for_good=True):
-                self.take_average()
+            self.take_average(is_for_good=True)
             # On a slow line the mean reaches some workers much later. They would not get it from one that has exited.
             self._peers.collectives.gather_values("the end of an average", None)
             if self._same_start is not None:
@@ -566,11 +648,15 @@ class Engine:
         self._optimizers.is_training = False
         if self.clock.is_shared:
             self.clock.flush()
-            self._pacing.let_others_go_ahead()
+            self.pacing.let_others_go_ahead()
         self._peers.world.enter((LAST, LAST, 0))
         self._recorder.flush()
         self._peers.mesh.tell(over=self._peers.mesh.session)
         self._launcher.restart.note_end()
+
+    def warn_if_apart(self) -> None:
+        """Warn if the workers have ended far apart. Call this after the last mean."""
+        self._drift.see_end(self.steps)
 
     def release(self) -> None:
         """Stop gossiping, also after an error."""
@@ -578,7 +664,7 @@ class Engine:
         self._gradients.close()
         self._layout.trained.close()
         self.group.close()
-        self._pacing.let_others_go_ahead()
+        self.pacing.let_others_go_ahead()
         self.clock.close()
         for codebook in self._layout.codebooks.values():
             codebook.follow(is_first=True)
@@ -619,10 +705,19 @@ class Engine:
         return self.group.is_leader and bool(self._correction.share) and not self._gossiper.has_seen_reload()
 
     def _before_collective(self) -> int:
-        """Prepare for a collective, and return the number of the next exchange."""
+        """Prepare for a collective, and return the number of the next exchange, or of the step if steps are aligned."""
+        if self.plan.aligns_steps:
+            return self.steps + self._gossiper.step_offset
         if self.clock.is_shared:
             self.clock.flush()  # a worker that skips batches needs these records to know how far it may skip
         return self._gossiper.pause()
+
+    def _after_collective(self, highest: int) -> None:
+        """Continue from the highest number that `_before_collective` has returned on any worker."""
+        if self.plan.aligns_steps:
+            self._gossiper.step_offset = highest - self.steps
+        else:
+            self._gossiper.go_on(highest)
 
     @waiting(Wait.JOINING)
     def _serve_and_pause(self) -> None:
@@ -639,7 +734,7 @@ class Engine:
                 self._peers.swaps.close()  # a neighbour may wait for an answer
                 if not is_paused:
                     self._gossiper.finish()
-                    self._pacing.let_others_go_ahead()
+                    self.pacing.let_others_go_ahead()
                     is_paused = True
                     text = "training pauses until there are %d workers; so far: %d"
                     _log.warning(text, self._settings.min_workers, len(mesh.view.workers))

@@ -7,6 +7,7 @@ import math
 import sys
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 from lightning_decgan.engine.figures import Figures, Machine, by_machine, describe, figures_of
 from lightning_decgan.gossip.events import EventLog
@@ -32,6 +33,18 @@ OWN_PACE = (
 """What a slow machine's user can do. `gain` is the ratio of the slowest step to the fastest."""
 
 
+class Advice(NamedTuple):
+    """What a front end's user can do about a cost that is reported.
+
+    Attributes:
+        on_slow_machine: how to avoid waiting for a slow machine.
+        on_means: how to have fewer means. Their cost is not mentioned without it.
+    """
+
+    on_slow_machine: str = OWN_PACE
+    on_means: str = ""
+
+
 def explain_lockstep(call: str) -> str:
     """Say what a collective in each batch costs, and how to avoid the one that transformers makes by default."""
     text = f"the program calls {call} in its batches, so each step waits for all workers"
@@ -48,7 +61,6 @@ class Recorder:
     """Keeps one worker's `Figures`, and the last ones of all workers that it has met in this `fit`.
 
     Attributes:
-        advice_on_means: how the user can have fewer means. Their cost is not mentioned without it.
         core_seconds: the processor time that the training thread has spent on gossip.
     """
 
@@ -56,7 +68,7 @@ class Recorder:
         self._mesh = mesh
         self._events = events
         self._session = mesh.session
-        self.advice_on_means = ""
+        self._advice_on_means = ""
         self.core_seconds = 0.0
         self._began = time.perf_counter()
         self._updated = -math.inf
@@ -73,8 +85,9 @@ class Recorder:
         """The figures of each machine, also of those that have left."""
         return by_machine(self._rows.values())
 
-    def begin(self) -> None:
+    def begin(self, advice_on_means: str) -> None:
         """Start the clock. Call this on the training thread."""
+        self._advice_on_means = advice_on_means
         self._began = time.perf_counter()
         count_into(self._waits)
         self._follow_members()
@@ -95,13 +108,13 @@ class Recorder:
     def mention_costly_means(self, step: int) -> None:
         """Say once how much time the means of all workers have taken, if that is much."""
         seconds = self._waits[Wait.MEANS]
-        if not self.advice_on_means or not self._is_speaker or seconds <= _LASTING_SECONDS:
+        if not self._advice_on_means or not self._is_speaker or seconds <= _LASTING_SECONDS:
             return
         part = seconds / (time.perf_counter() - self._began)
         if part > _NOTICEABLE:
             cost = f"this machine has spent {part:.0%} of its time on the mean of all workers' models"
-            self._events.add("waits", step, None, f"{cost}. {self.advice_on_means}")
-            self.advice_on_means = ""
+            self._events.add("waits", step, None, f"{cost}. {self._advice_on_means}")
+            self._advice_on_means = ""
 
     def flush(self) -> None:
         """Send the figures now, as the training may end before the next heartbeat."""
@@ -150,21 +163,21 @@ class Recorder:
 
 
 class SlowMachine:
-    """Names the slowest machine once, if all workers train every step and waiting for it takes much of their time.
-
-    Attributes:
-        advice: the sentence that follows. It is None if nothing should be said.
-    """
+    """Names the slowest machine once, if all workers train every step and waiting for it takes much of their time."""
 
     def __init__(self, mesh: Mesh, events: EventLog, speaks: Callable[[], bool]) -> None:
         self._mesh, self._events, self._speaks = mesh, events, speaks
-        self.advice: str | None = OWN_PACE
+        self._advice: str | None = OWN_PACE
         self._slowest: int | None = None
         self._since = 0.0
 
+    def begin(self, advice: str | None) -> None:
+        """Choose the sentence that follows the machine's name. With None, nothing is said."""
+        self._advice = advice
+
     def look(self, step: int) -> None:
         """Compare the times of the steps that the workers have published."""
-        if self.advice is None:
+        if self._advice is None:
             return
         rows = self._mesh.view.rows
         speeds = {worker: status.get("speed") for worker, status in self._mesh.statuses(rows).items()}
@@ -176,7 +189,7 @@ class SlowMachine:
             self._slowest, self._since = slowest, time.perf_counter()
         elif time.perf_counter() - self._since > _LASTING_SECONDS and self._speaks():
             longest, shortest = seconds[slowest], min(seconds.values())
-            advice = self.advice.format(gain=longest / shortest)
+            advice = self._advice.format(gain=longest / shortest)
             if not is_clearly_slower(longest, shortest, False):
                 advice = "Even with --pace own, a machine skips steps only below 80 % of the top speed"
             detail = (
@@ -186,4 +199,4 @@ class SlowMachine:
                 f" {advice}"
             )
             self._events.add("pace", step, None, detail)
-            self.advice = None
+            self._advice = None

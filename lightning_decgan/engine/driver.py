@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from lightning_decgan.engine import pending_passes
+from lightning_decgan.engine.connection import Connection
 from lightning_decgan.engine.core import Engine
+from lightning_decgan.engine.costs import Advice
 from lightning_decgan.engine.plain_loop import PlainLoop
 from lightning_decgan.engine.replicas import END_OF_STEP
 from lightning_decgan.engine.same_start import SameStart
 from lightning_decgan.gossip.plan import Plan
-from lightning_decgan.gossip.settings import Settings
-from lightning_decgan.gossip.workers.sites import Data, Sites
+from lightning_decgan.gossip.workers.sites import Data
+from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.group import COLLECTIVE, Call
-from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.membership.status import Status
 
 _END_OF_LOOP = "the end of its loop"
 
@@ -24,27 +28,32 @@ _END_OF_LOOP = "the end of its loop"
 class LoopDriver:
     """Builds the engine of a loop, and turns the end of each of its steps into the engine's calls.
 
-    Create it after `Peers.begin_session`, when the loop's module has the first worker's weights. `Engine` describes
-    the arguments. Then call `begin`, and after each step `end_step` and `begin_step`.
+    Create it after `Connection.begin_session`, when the loop's module has the first worker's weights. Then call
+    `begin`, and after each step `end_step` and `begin_step`.
 
-    Attributes:
-        follow_step: ends a step that only other members of this worker's group have trained, and begins the next.
+    `follow_step` ends a step that only other members of this worker's group have trained, and begins the next, if the
+    front end does more for that than those two calls. `Engine` describes the other arguments.
     """
 
     def __init__(
         self,
         loop: PlainLoop,
-        peers: Peers,
-        settings: Settings,
+        connection: Connection,
         same_start: SameStart | None,
+        *,
         plan: Plan | None = None,
         trained: Iterable[Tensor] = (),
+        own_buffers: Collection[int] = (),
+        follow_step: Callable[[], None] | None = None,
     ) -> None:
-        loop.guard(Sites(peers, settings))
+        loop.guard(connection.sites)
         self._loop = loop
-        self.engine = Engine(loop, peers, settings, plan=plan, trained=trained, same_start=same_start)
+        self._connection = connection
+        self.engine = Engine(
+            loop, connection, plan=plan, trained=trained, own_buffers=own_buffers, same_start=same_start
+        )
         self._is_progress_read = False
-        self.follow_step: Callable[[], None] = self._end_and_begin_step
+        self._follow_step = follow_step or self._end_and_begin_step
         self.engine.group.stand_ins.append(self._stand_in)
 
     @property
@@ -58,12 +67,12 @@ class LoopDriver:
         """Whether the loop has never read `progress`, and so cannot continue from another worker's step."""
         return not self._is_progress_read
 
-    def begin(self, has_described_data: bool = False) -> None:
-        """Start the run or join it, and begin the first step."""
+    def begin(self, advice: Advice, has_described_data: bool = False, scaler: Any = None) -> None:
+        """Start the run or join it, and begin the first step. `scaler` is the loop's `GradScaler`, if it is known."""
         if not has_described_data:
-            self.engine._sites.publish(Data())
-        self.engine.form_group()
-        self.engine.begin()
+            self._connection.sites.publish(Data())
+        self.engine.form_group(scaler)
+        self.engine.begin(advice)
         self.begin_step()
 
     def begin_step(self) -> None:
@@ -74,7 +83,7 @@ class LoopDriver:
         if engine.plan.may_miss_batches:
             engine.between_batches()
             # The loop has a single epoch, number 0.
-            skipped_records = engine.choose_skipped(lambda: engine._pacing.choose((0, loop.steps)))
+            skipped_records = engine.choose_skipped(lambda: engine.pacing.choose((0, loop.steps)))
             if skipped_records:
                 loop.move_to(skipped_records[-1])
             engine.move_to(loop.steps)  # a skip or a rejoin has moved the loop
@@ -90,12 +99,37 @@ class LoopDriver:
 
     def end_step(self, samples: int = 1) -> None:
         """Count a step of this many samples, and gossip. Call this when all optimizers have stepped."""
-        self._loop.refuse_if_lacking()  # until now the loop could have loaded its own
-        self._loop.steps += 1
+        self._loop.count_step()
         self.engine.gossip()
-        self.engine.end_batch(samples)
-        if not self._is_progress_read:
-            self.engine.roster.may_skip = False
+        self.engine.end_batch(samples, may_skip=self._is_progress_read)
+
+    def keeping_weights(self) -> ExitStack:
+        """Return a context for the end of a step, after which open forward passes still have their weights."""
+        return pending_passes.keeping_weights(self.engine._gossiper.vector.tensors)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of the loop and of this worker's gossip."""
+        engine, connection = self.engine, self._connection
+        engine._launcher.journal.add(Note.STATE_TAKEN, text=str(engine.steps))
+        gossip = engine.state_dict() if engine.plan.has_shards else None
+        own = {"worker": connection.worker, "workers": connection.world.size, "gossip": gossip}
+        return self._loop.state_dict() | own
+
+    def resume_gossip(self, state: Mapping[str, Any]) -> None:
+        """Resume the gossip if every worker has its own `state_dict` from a run of this size, and begin a step."""
+        connection = self._connection
+        own_place = connection.worker, connection.world.size
+        is_own_state = state["gossip"] and (state["worker"], state["workers"]) == own_place
+        if all(connection.collectives.gather_values("load_state_dict", bool(is_own_state)).values()):
+            self.engine.resume(state["gossip"])
+        else:
+            self.engine._gossiper.exchange.begin_outer_step()
+        self.begin_step()
+
+    def apply_open_swaps(self) -> None:
+        """Add the increments of the swaps that are open, as the neighbours do. Call this when the loop has ended."""
+        self.engine._gossiper.settle()
+        self.engine._gossiper.add_pending()
 
     def wait_for_group(self) -> None:
         """Follow the other members of this worker's group until their loops have ended too."""
@@ -107,12 +141,24 @@ class LoopDriver:
         if END_OF_STEP not in places or not {*places} <= {END_OF_STEP, COLLECTIVE, _END_OF_LOOP}:
             return False
         if places[self.engine.group.rank] != END_OF_STEP:
-            self.follow_step()
+            self._follow_step()
         return True
 
     def _end_and_begin_step(self) -> None:
         self.end_step()
         self.begin_step()
+
+
+def can_be_joined(connection: Connection) -> bool:
+    """Wait until the run's loop has begun, and return whether it has published that it goes by `progress`."""
+    mesh = connection._mesh
+
+    def statuses() -> list[Status]:
+        of_others = mesh.statuses(mesh.view.workers).values()
+        return [status for status in of_others if "reads_progress" in status or "furthest" in status]
+
+    mesh.wait(lambda: statuses() or not mesh.view.workers, list, "to begin their loop")
+    return any(status.get("reads_progress") for status in statuses())
 
 
 def hidden_from_autograd(parameters: Iterable[Tensor]) -> ExitStack:

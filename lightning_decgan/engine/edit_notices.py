@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
+from lightning_decgan.engine.connection import Connection
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.averaging.edits import Edits
 from lightning_decgan.peers.protocols.objects import pack, unpack
@@ -82,6 +83,11 @@ class Notices:
             return has_come or first not in mesh.view.workers or is_overdue(time.perf_counter() - began)
 
         mesh.wait(is_done_waiting, lambda: [first], "to begin an epoch")
+
+
+def drop_notices(connection: Connection) -> None:
+    """Drop the notices that have arrived, because this worker has copied a model that includes their changes."""
+    connection._mesh.inbox["edits"].clear()
 
 
 def _epoch_of(notice: Message) -> list[int]:

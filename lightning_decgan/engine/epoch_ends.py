@@ -5,12 +5,13 @@ No message is sent until one worker has reached the end of its batches. From the
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable
 from typing import Literal, NamedTuple
 
-from lightning_decgan.gossip.progress.clock import Clock
+from lightning_decgan.engine.connection import Connection
+from lightning_decgan.gossip.progress.clock import Clock, Position
 from lightning_decgan.peers.membership.status import Status
-from lightning_decgan.peers.rendezvous.meeting import Peers
 
 
 class _Progress(NamedTuple):
@@ -32,7 +33,7 @@ class Ends:
 
     Args:
         topic: the key under which each worker publishes its progress in its status.
-        peers: the connections to the other workers.
+        connection: the other workers.
         clock: this worker's `Clock`, which holds the batch records (the counters after each batch).
         sends_records: whether a worker that has reached its end needs those records, to follow the others. If the
             clock has kept them back, they are sent then.
@@ -42,10 +43,10 @@ class Ends:
     """
 
     def __init__(
-        self, topic: Literal["fetched", "begun"], peers: Peers, clock: Clock, sends_records: bool = False
+        self, topic: Literal["fetched", "begun"], connection: Connection, clock: Clock, sends_records: bool = False
     ) -> None:
         self._sends_records = sends_records
-        self._topic, self._mesh, self._clock = topic, peers.mesh, clock
+        self._topic, self._mesh, self._clock = topic, connection._mesh, clock
         self._own = _Progress()
         self.is_near = False
         self._mesh.watchers.append(self._follow)
@@ -125,3 +126,31 @@ class Ends:
                     self._clock.flush(after=(theirs.epoch, theirs.batch))
                 self._publish()
                 return
+
+
+def wait_for_record(connection: Connection, clock: Clock, position: Position, is_awaited: bool) -> None:
+    """Wait until another worker has trained a batch that this one lacks, or cannot do so while this one waits.
+
+    `is_awaited` says whether the others need this worker in their collectives.
+    """
+    mesh, (_, batch) = connection._mesh, position
+    # When each worker was first seen waiting in a collective. Its batch record may still be on its way then.
+    waiting_since: dict[int, float] = {}
+
+    def others() -> list[int]:
+        return [worker for worker in connection.world.present() if worker != mesh.worker]
+
+    def is_done_waiting() -> bool:
+        if clock.at(position) is not None:
+            return True
+        for worker, what in connection.collectives.awaited.items():
+            if not is_awaited:
+                return True
+            if time.perf_counter() - waiting_since.setdefault(worker, time.perf_counter()) > mesh.members.timeout:
+                raise RuntimeError(
+                    f"{mesh.label(worker)} called {what} in batch {batch}, but {mesh.label()} has no more data in"
+                    " this epoch. With collectives in its batches, each worker needs equally many."
+                )
+        return not others()
+
+    mesh.wait(is_done_waiting, others, "to train on")

@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 
 from lightning_decgan.engine.core import Engine
+from lightning_decgan.gossip.progress.clock import BatchRecord
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.protocols.transfer import is_over
@@ -113,9 +114,18 @@ class JoinStates:
         self._since = mesh.members.own.since
         return group.share(_WHAT, unpack(inbox.popleft().body) if inbox else None)
 
-    def forget(self) -> None:
-        """Stop expecting a join state, after this worker has itself changed the batch from which it takes part."""
-        self._since = self._mesh.members.own.since
+    def go_on_alone(self) -> BatchRecord:
+        """Return the furthest record that is known, and take part from its epoch on. Call this if `wait` gave None."""
+        mesh, clock = self._mesh, self._engine.clock
+        own_record = self._engine._joiner.own_record()
+        clock.drop_lost_progress()
+        furthest = BatchRecord._make(self._engine.group.decide("a look at the run", lambda: clock.furthest))
+        record = furthest if furthest.position > own_record.position else own_record
+        if record.is_last:
+            record = record._replace(epoch=record.epoch + 1, batch=0, is_last=False)
+        mesh.update(since=min(mesh.members.own.since, (mesh.session, record.epoch, 0)))
+        self._since = mesh.members.own.since
+        return record
 
     def _members(self) -> dict[int, tuple[int, ...]]:
         """Return the current workers, each with the batch from which it takes part."""

@@ -13,6 +13,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from lightning_decgan.engine import connection
+from lightning_decgan.engine.connection import Connection
 from lightning_decgan.gossip.averaging.edits import fingerprints
 from lightning_decgan.gossip.metrics.site_metrics import SiteMetrics
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
@@ -21,12 +22,11 @@ from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed
 from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.launch.exits import refuse
-from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.utils.local_state import without_local_state
 
 
-def connect(settings: Settings) -> Peers:
+def connect(settings: Settings) -> Connection:
     """Connect to the workers that `decgan run` or torchrun has started; without either, this worker is alone."""
     workers = int(os.environ.get("WORLD_SIZE", "1"))
     settings.make_topology(workers)  # raise for an invalid topology before waiting for any worker
@@ -53,7 +53,7 @@ class PlainLoop:
         self._optimizers = [*optimizers]
         self.schedulers = [*schedulers]
         self.steps = 0
-        self.lacking: list[str] = []  # the changed buffers that this worker has not got when it joined
+        self._lacking: list[str] = []  # the changed buffers that this worker has not got when it joined
         self._sharing: SharingPolicy | None = None
         self._buffers_at_start: dict[str, Any] = {}
 
@@ -104,7 +104,7 @@ class PlainLoop:
 
     def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
         """Load what `copy` has returned, and keep this worker's own values for the rest."""
-        self.lacking = copy.pop("lacking", []) if is_new else []
+        self._lacking = copy.pop("lacking", []) if is_new else []
         weights = copy["state_dict"]
         if self._sharing is not None:
             weights = self._sharing.between_sites(False).select(weights)
@@ -123,9 +123,23 @@ class PlainLoop:
 
         return restore
 
-    def refuse_if_lacking(self) -> None:
-        """End a worker that has joined, and would train without a buffer that the run has changed."""
-        for name in self.lacking:
+    def load_own_part(self, weights: Mapping[str, Any]) -> None:
+        """After a join, load from a saved `state_dict` of the module only what stays at this site."""
+        assert self._sharing is not None
+        self._sharing.load_own_part(weights)
+        self._lacking = []
+
+    def resume_at(self, steps: int) -> None:
+        """Continue after this many steps. The loop has loaded its module, optimizers and schedulers itself."""
+        self.steps = steps
+
+    def count_step(self) -> None:
+        """Count a step, or end a worker that has joined without a buffer that the run has changed."""
+        self._refuse_if_lacking()  # until now the loop could have loaded its own
+        self.steps += 1
+
+    def _refuse_if_lacking(self) -> None:
+        for name in self._lacking:
             refuse(
                 f"this worker cannot join: the training has changed the buffer {name}, which may hold samples and so is"
                 f" not sent. Start all machines with --shared-attribute {name} to send it, or with --own-attribute"

@@ -15,9 +15,9 @@ from typing import Any
 from torch import Tensor
 
 from lightning_decgan.engine.collective_calls import combine_values
+from lightning_decgan.engine.connection import Connection
 from lightning_decgan.gossip.sharing.policy import token_for
 from lightning_decgan.gossip.tensors.device import needs_training_thread
-from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.dispatcher import Message
 
 _QUESTION, _ANSWER = "a logged value?", "a logged value"
@@ -45,12 +45,16 @@ class Logged:
 class RecentValues:
     """Keeps this worker's recent values, and answers the other workers' questions for them."""
 
-    def __init__(self, peers: Peers) -> None:
-        self.peers, self._mesh = peers, peers.mesh
+    def __init__(self, connection: Connection) -> None:
+        self._world, self._mesh = connection.world, connection._mesh
         self._kept = defaultdict[str, deque[Logged]](lambda: deque(maxlen=_KEPT_VALUES))
         self._passed: tuple[int, ...] = ()  # the last batch in which this worker will log nothing more
         self._questions: list[Message] = []  # for values that are still to come
         self._mesh.on(_QUESTION, self._hear)
+
+    def is_on(self, connection: Connection) -> bool:
+        """Whether a connection leads to the same run as the one that this object was made for."""
+        return connection.world is self._world
 
     def add(self, name: str, value: Tensor, operation: Any, position: tuple[int, int]) -> Logged:
         """Keep a value of the batch at `position`, which is an epoch and a batch in it."""
@@ -59,7 +63,7 @@ class RecentValues:
         with self._mesh.changed:
             kept = self._kept[token]
             count = kept[-1].when[-1] + 1 if kept and kept[-1].when[:-1] == batch else 0
-            kept.append(Logged(token, (*batch, count), value, operation, self.peers.world.present()))
+            kept.append(Logged(token, (*batch, count), value, operation, self._world.present()))
             self._hear_again()
             return kept[-1]
 

@@ -15,11 +15,10 @@ from weakref import WeakSet
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_decgan.engine.connection import Connection
 from lightning_decgan.gossip.averaging.edits import fingerprints
 from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.optimizers.probe import held
-from lightning_decgan.launch.exits import refuse
-from lightning_decgan.peers.rendezvous.meeting import Peers
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -51,13 +50,14 @@ class SameStart:
     """Compares this worker's progress, weights and optimizers with those of the workers that begin with it.
 
     Args:
-        peers: the other workers.
+        connection: the other workers.
         may_skip: whether workers train at their own pace.
         counts_steps: whether optimizers must have taken equally many steps. If not, all or none must be fresh.
     """
 
-    def __init__(self, peers: Peers, may_skip: bool, counts_steps: bool) -> None:
-        self._peers, self._may_skip, self._counts_steps = peers, may_skip, counts_steps
+    def __init__(self, connection: Connection, may_skip: bool, counts_steps: bool) -> None:
+        self._connection, self._may_skip, self._counts_steps = connection, may_skip, counts_steps
+        peers = self._peers = connection._peers
         self._is_needed = not peers.world.is_outside and len(peers.world.workers) > 1
         self._common: dict[Tensor, str] = {}  # each parameter's hash from when all workers had the same
         self._described = WeakSet[Optimizer]()
@@ -142,23 +142,20 @@ class SameStart:
             for what, mine, theirs, least_ratio in counts:
                 if bool(mine) != bool(theirs) or min(mine, theirs) < least_ratio * max(mine, theirs):
                     finding = f"{what} at step {mine} on {label(here)}, and at step {theirs} on {label(there)}"
-                    refuse_start(self._peers, finding)
+                    refuse_start(self._connection, finding)
             if not (own.weights and other.weights) or own.weights == other.weights or own.progress:
                 continue  # workers that resume their progress may each have weights of their own
             if own.is_changed != other.is_changed:
                 loader, rest = (here, there) if own.is_changed else (there, here)
-                refuse_start(self._peers, f"{label(loader)} has loaded other weights, and {label(rest)} has not")
+                refuse_start(self._connection, f"{label(loader)} has loaded other weights, and {label(rest)} has not")
             if not self._has_warned:  # a layer may initialize itself from its first batch, which gossip evens out
                 self._has_warned = True
                 _log.warning("%s begin with different weights, which get mixed. %s", label(here, there), _ADVICE)
 
 
-def refuse_start(peers: Peers, finding: str) -> NoReturn:
+def refuse_start(connection: Connection, finding: str) -> NoReturn:
     """End this worker, and say how the workers' starts differ and what to do."""
-    reason = f"the workers do not start from the same state: {finding}. {_ADVICE}"
-    if peers.mesh.members.is_open:
-        refuse(reason)
-    raise RuntimeError(reason)
+    connection.refuse_start(f"the workers do not start from the same state: {finding}. {_ADVICE}")
 
 
 def digest_weights(parameters: Iterable[Tensor]) -> str:

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from lightning_decgan.engine.collective_calls import combine_values
+from lightning_decgan.engine.connection import Connection
 from lightning_decgan.gossip.sharing.policy import token_for
-from lightning_decgan.peers.rendezvous.meeting import Peers
 
 _TOPIC = "logged values"
 _MOST_ROWS = 256  # a worker may never log what the first does
@@ -32,8 +32,8 @@ class _Row(NamedTuple):
 class StepValues:
     """Sends this worker's values to the first worker, or on that worker reduces and writes them."""
 
-    def __init__(self, peers: Peers) -> None:
-        self._mesh, self._world = peers.mesh, peers.world
+    def __init__(self, connection: Connection) -> None:
+        self._mesh, self._world = connection._mesh, connection.world
         self._rows = deque[_Row]()
         self._received = defaultdict[_When, dict[int, dict[str, float]]](dict)
         self._latest: dict[int, _When] = {}  # of each worker

@@ -25,6 +25,8 @@ class Plan:
         votes_on_means: whether the workers may decide to do without a costly mean.
         outlives_losses: whether the training goes on without a worker that is lost.
         only_root_waits: whether the other ranks go on at once after a `reduce`.
+        aligns_steps: whether a collective dates all workers' next snapshots by the highest count of steps, and lets the
+            gossip go on meanwhile. The counts differ if the front end does not see the steps that a scaler skips.
         has_own_counts: whether the loop counts its steps itself. No worker then misses a batch, but one that leaves out
             an optimizer's step has another position.
     """
@@ -40,6 +42,7 @@ class Plan:
     votes_on_means: bool
     outlives_losses: bool
     only_root_waits: bool = False
+    aligns_steps: bool = False
     has_own_counts: bool = False
 
     @property
@@ -49,7 +52,9 @@ class Plan:
 
     def for_torchrun(self) -> Plan:
         """Return the plan of a script for torchrun, which reads its rank once and counts its own steps."""
-        return replace(self, may_miss_batches=False, may_skip=False, outlives_losses=False, only_root_waits=True)
+        return replace(
+            self, may_miss_batches=False, may_skip=False, outlives_losses=False, only_root_waits=True, aligns_steps=True
+        )
 
 
 @cache

@@ -16,12 +16,11 @@ from lightning_decgan.compat.lightning_api import (
     LightningModule,
 )
 from lightning_decgan.engine import collective_calls
+from lightning_decgan.engine.connection import Connection
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.sharing.policy import STAYS, describe_error, is_single_number, without_rest_of_storage
-from lightning_decgan.peers import PeerError, WorkerLost
-from lightning_decgan.peers.rendezvous import meeting
+from lightning_decgan.gossip.sharing.policy import STAYS, is_single_number, without_rest_of_storage
+from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher
-from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.startup import start
 from lightning_decgan.strategy.startup.devices import own_device
@@ -41,17 +40,11 @@ class WorkerStrategy(DDPStrategy):
         run: the state that all parts of the strategy share.
         workers_per_device: how many workers share each device of the Trainer.
         *plugins, **options: the arguments of `DDPStrategy`.
-
-    Attributes:
-        run_name: tells this run from others on this machine. The launcher sets it.
-        launches: how many times this script has launched several workers. The launcher sets it.
     """
 
     def __init__(self, run: Run, workers_per_device: int, *plugins: Any, **options: Any) -> None:
         self.run, self.settings = run, run.settings
         self.workers_per_device = check_integer("workers_per_device", workers_per_device, 1)
-        self.run_name = ""
-        self.launches = 0
         self._until_setup = ExitStack()  # holds what is undone when the data has been prepared
         self._until_handled = ExitStack()  # holds what is undone when the hooks for an exception have run
         super().__init__(*plugins, **options)
@@ -69,7 +62,7 @@ class WorkerStrategy(DDPStrategy):
     @property
     def worker(self) -> int:
         """This worker's ID. It stays the same when other workers are lost, whereas `global_rank` may decrease."""
-        return self.global_rank if self._peers is None else self._peers.mesh.worker
+        return self.global_rank if not self.is_connected else self.run.worker
 
     @property
     def lost_workers(self) -> tuple[int, ...]:
@@ -94,18 +87,14 @@ class WorkerStrategy(DDPStrategy):
     node = engine  # the name by which users call `correct_gradients`
 
     @property
-    def peers(self) -> Peers:
-        """The connections to the other workers. They exist only once `is_connected` is true."""
-        return self.run.peers
-
-    @property
-    def _peers(self) -> Peers | None:
+    def connection(self) -> Connection:
+        """The other workers. Use this only once `is_connected` is true."""
         return self.run.connection
 
     @property
     def is_connected(self) -> bool:
         """Whether this worker has connected to the others."""
-        return self._peers is not None
+        return self.run.is_connected
 
     @property
     def is_open(self) -> bool:
@@ -128,7 +117,7 @@ class WorkerStrategy(DDPStrategy):
 
         If so, callbacks must not send other workers anything that reveals samples, such as the features for an FID.
         """
-        if self._peers is None:
+        if not self.is_connected:
             return False
         has_compared = self.run.reported_length is not None
         will_compare = not has_compared and self.settings.data is None and self.settings.plan.may_have_sites
@@ -151,11 +140,11 @@ class WorkerStrategy(DDPStrategy):
     @override
     def global_rank(self) -> int:
         self.run.accesses.note_rank()
-        if self._peers is None:
+        if not self.is_connected:
             return super().global_rank
         if self._plans_as_founder():  # the rank must stay below the size
-            return min(self._peers.world.rank, self._founders - 1)
-        return self._peers.world.rank
+            return min(self.run.world.rank, self.run.directory.founders - 1)
+        return self.run.world.rank
 
     @property
     @override
@@ -177,10 +166,10 @@ class WorkerStrategy(DDPStrategy):
         # Code that computes its number of steps from this expects epochs of a fixed length.
         if self.run.accesses.hook in _PLANNING_HOOKS and self.is_fitting and self.trainer.max_steps == -1:
             self.run.accesses.note_length()
-        if self._peers is None:
+        if not self.is_connected:
             return super().world_size
-        size = self._peers.world.size
-        return self._founders if self._plans_as_founder() else size
+        size = self.run.world.size
+        return self.run.directory.founders if self._plans_as_founder() else size
 
     def _plans_as_founder(self) -> bool:
         """Whether a joining worker's script is planning its training, which must come out as the run's did.
@@ -188,12 +177,6 @@ class WorkerStrategy(DDPStrategy):
         In later hooks scripts also write files by their rank, so there it is the real one.
         """
         return self.run.is_planning and self.is_outside
-
-    @property
-    def _founders(self) -> int:
-        """How many workers have begun the run."""
-        mesh = self.peers.mesh
-        return max(status.get("began_with") or 1 for status in mesh.statuses(mesh.view.rows).values())
 
     @property
     @override
@@ -213,25 +196,25 @@ class WorkerStrategy(DDPStrategy):
     @property
     @override
     def is_global_zero(self) -> bool:
-        if self._peers is None:
+        if not self.is_connected:
             return super().is_global_zero
         self.run.accesses.note_rank()
-        return self._peers.world.is_first
+        return self.run.world.is_first
 
     @property
     @override
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        is_solo = self._peers is not None and self._peers.world.is_solo
+        is_solo = self.is_connected and self.run.world.is_solo
         if (self.is_outside or is_solo) and not self.trainer.training:
             return {"num_replicas": 1, "rank": 0}
-        if self._peers is None or not self.settings.plan.may_have_sites:
+        if not self.is_connected or not self.settings.plan.may_have_sites:
             return {"num_replicas": self.world_size, "rank": self.global_rank}
         if not self.trainer.training:  # each site validates on its own data
             rank_in_site, site_size = self.run.sites.place
             return {"rank": rank_in_site, "num_replicas": site_size}
         # A joining worker's script must compute the same epoch length as the workers that began the run, so it is told
         # their number. `epochs.py` assigns the actual samples.
-        founders = self._founders
+        founders = self.run.directory.founders
         return {"num_replicas": founders, "rank": int(self.global_rank) % founders}
 
     @property
@@ -266,9 +249,9 @@ class WorkerStrategy(DDPStrategy):
         ):
             self.cluster_environment = start.OpenEnvironment()
             self._start_method = "popen"
-        if self._peers is None and not self.is_open:
+        if not self.is_connected and not self.is_open:
             super().set_world_ranks()
-        elif self._peers is not None:
+        elif self.is_connected:
             self.run.tell_rank()
 
     # ---- what all workers do together, also after a loss ----
@@ -279,13 +262,13 @@ class WorkerStrategy(DDPStrategy):
 
     @override
     def broadcast[T](self, obj: T, src: int = 0) -> T:
-        if self._peers is None or self._peers.collectives.is_alone:
+        if not self.is_connected or self.run.collectives.is_alone:
             return obj
         # All workers send their objects, in case that the source is lost. Between machines only the source may.
         may_send = is_single_number(obj) or not self.run.sites.is_private
         is_own_folder = self.settings.data == "own" and self._is_folder_of_trainer(obj)
-        for _ in self._peers.world.workers:
-            is_source = self._peers.world.workers.index(self.worker) == src
+        for _ in self.run.world.workers:
+            is_source = self.run.world.workers.index(self.worker) == src
             own = obj if is_source else without_rest_of_storage(obj) if may_send else STAYS
             received = self._broadcast(_OWN_FOLDER if is_own_folder else own, src)
             marker = received if isinstance(received, str) else ""
@@ -296,7 +279,7 @@ class WorkerStrategy(DDPStrategy):
         raise WorkerLost(f"the worker of rank {src} was lost before its broadcast")
 
     def _broadcast(self, own: Any, source: int) -> Any:
-        received = collective_calls.broadcast(self.peers, own, source)
+        received = collective_calls.broadcast(self.connection, own, source)
         self.run.update_members()
         return received
 
@@ -318,9 +301,9 @@ class WorkerStrategy(DDPStrategy):
 
     @override
     def reduce(self, tensor: Any, group: Any | None = None, reduce_op: Any = "mean") -> Any:
-        if self._peers is None or group is not None or not isinstance(tensor, Tensor):
+        if not self.is_connected or group is not None or not isinstance(tensor, Tensor):
             return super().reduce(tensor, group, reduce_op)
-        collective_calls.reduce(self.peers, tensor, reduce_op)
+        collective_calls.reduce(self.connection, tensor, reduce_op)
         self.run.update_members()
         return tensor
 
@@ -337,19 +320,12 @@ class WorkerStrategy(DDPStrategy):
         itself, and a checkpoint that those save is the first worker's own.
         """
         self._until_setup.__exit__(type(error), error, error.__traceback__)
-        if self._peers is None:
+        if not self.is_connected:
             return
-        is_own_error = isinstance(error, Exception) and not isinstance(error, PeerError)
-        self._peers.swaps.close()  # this process may wait for the others to exit while they wait for its next message
-        if is_own_error and self.is_open:  # the script may catch the error, and the others would keep waiting
-            self._peers.world.begin_echoing()
-            self._peers.mesh.error_name = type(error).__name__
-            meeting.disconnect()
-        elif is_own_error and self.world_size > 1:  # a single worker may still save a checkpoint
-            self._peers.mesh.fail(describe_error(error, self.run.sites.is_private))
+        self.connection.fail(error)
         if self.engine is not None:
-            self.engine._optimizers.close()  # a step that has failed has left its learning rates scaled
-        self._until_handled.enter_context(self._peers.world.echoing())
+            self.engine.abort_batch()
+        self._until_handled.enter_context(self.run.world.echoing())
 
     @override
     def on_exception(self, exception: BaseException) -> None:
@@ -360,7 +336,6 @@ class WorkerStrategy(DDPStrategy):
         the script's own `sys.exit` it stays, as all workers may meet again in a `finally` block.
         """
         self._until_handled.close()
-        if self._peers is not None and self.is_open and self.trainer.received_sigterm:
-            self._peers.world.begin_echoing()
-            meeting.disconnect(at_once=True)  # the script may need the time left for saving
+        if self.is_connected and self.is_open and self.trainer.received_sigterm:
+            self.connection.leave(at_once=True)  # the script may need the time left for saving
         super().on_exception(exception)

@@ -40,7 +40,7 @@ class Fit:
         """Restore the gossip from this worker's shard of a checkpoint, or without one at least the number of steps."""
         engine = self.engine
         if shard is not None:
-            engine._exchanges.resume(shard["gossip"], shard["average"])
+            engine.resume(shard["gossip"], shard["average"])
         if trainer.ckpt_path and not engine.steps:  # A different number of workers has saved the checkpoint.
             if trainer.lightning_module.automatic_optimization:
                 engine.move_to(trainer.global_step)

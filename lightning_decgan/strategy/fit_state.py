@@ -12,18 +12,19 @@ from typing import Any
 from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.compat.lightning_api import SIGTERMException, TrainerFn, set_rank_zero
-from lightning_decgan.engine.connection import connect
+from lightning_decgan.engine.connection import Connection, connect
 from lightning_decgan.engine.core import Engine
+from lightning_decgan.engine.directory import Directory
 from lightning_decgan.gossip.seeding.generators import drawing_from
 from lightning_decgan.gossip.seeding.seeds import RandomNumbers
 from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
-from lightning_decgan.gossip.workers.sites import Sites, data_of
+from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.peers import WorkerLost
+from lightning_decgan.peers.protocols.collectives import Collectives
+from lightning_decgan.peers.protocols.world import World
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
-from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
 from lightning_decgan.peers.rendezvous.launcher import Launcher
-from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.strategy.data import own_data
 from lightning_decgan.strategy.data.resume import DataOrder
@@ -59,7 +60,6 @@ class Run:
     Attributes:
         settings: the gossip settings.
         module: the LightningModule, once the Trainer has one.
-        connection: the connections to the other workers; None until this worker has connected.
         topology: the topology for all workers that the launcher starts, once the Trainer knows their number.
         engine: the `Engine` of the current or last `fit`.
         draws: decides on the random numbers of the current `fit`.
@@ -72,7 +72,6 @@ class Run:
         accesses: records whether the user's code has read the epoch length or a rank.
         reported_length: the epoch length that is reported to the user's code on all sites; None until this `fit` has a
             training loader.
-        read_own_checkpoint: returns the checkpoint that holds this site's own state, while that has yet to be resumed.
         before_batch: called before each batch.
         may_requeue: whether SLURM's requeue signal is handled, which may save a checkpoint during a validation.
         fixed_sharing: replaces `sharing` while something is prepared for workers that have not come yet.
@@ -83,7 +82,7 @@ class Run:
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.module: Any = None
-        self.connection: Peers | None = None
+        self._connection: Connection | None = None
         self.topology: Topology | None = None
         self.engine: Engine | None = None
         self.draws: RandomNumbers | None = None
@@ -95,7 +94,7 @@ class Run:
         self.traits = Traits()
         self.accesses = AccessTracker()
         self.reported_length: int | None = None
-        self.read_own_checkpoint: Callable[[], dict[str, Any]] = dict
+        self._read_own_checkpoint: Callable[[], dict[str, Any]] = dict
         self.before_batch: Callable[[], object] = bool
         self.may_requeue = False
         self.fixed_sharing: SharingPolicy | None = None
@@ -104,7 +103,7 @@ class Run:
         self._situation: tuple[Any, ...] = ()  # all that the last `update_members` has depended on
 
     def __getstate__(self) -> dict[str, Any]:
-        left_out = {"connection": None, "engine": None, "draws": None, "stage": None, "before_batch": bool}
+        left_out = {"_connection": None, "engine": None, "draws": None, "stage": None, "before_batch": bool}
         anew = {"data_order": DataOrder(seen=int), "until_return": ExitStack(), "_situation": ()}
         return vars(self) | left_out | anew
 
@@ -125,7 +124,7 @@ class Run:
 
     def connect(self, workers: int, find_place: Callable[[], Place], check_workers: Callable[[], None]) -> None:
         """Connect to the other workers, with the arguments of `engine.connection.connect`."""
-        self.connection = connect(self.settings, workers, find_place, check_workers=check_workers)
+        self._connection = connect(self.settings, workers, find_place, check_workers=check_workers)
 
     def begin_setup_hooks(self) -> None:
         """Record that the user's `setup` hooks run."""
@@ -133,9 +132,18 @@ class Run:
 
     def end_setup_hooks(self) -> None:
         """Record that they have returned, and whether they may have split the data by rank."""
-        world = self.peers.world
+        world = self.world
         self.is_in_setup = False
         self.workers_in_setup = len(world.workers) if world.asked == {"rank", "size"} else 0
+
+    def defer_own_checkpoint(self, read: Callable[[], dict[str, Any]] = dict) -> None:
+        """Keep a function that reads the checkpoint with this site's own state, until another site's is loaded."""
+        self._read_own_checkpoint = read
+
+    def take_own_checkpoint(self) -> Callable[[], dict[str, Any]]:
+        """Return that function only once, because later copies must not set the site's state back."""
+        read, self._read_own_checkpoint = self._read_own_checkpoint, dict
+        return read
 
     def begin_fit(self, engine: Engine, draws: RandomNumbers) -> None:
         """Enter the first stage of a `fit`, whose engine has just been built."""
@@ -174,10 +182,30 @@ class Run:
         return self.module.trainer
 
     @property
-    def peers(self) -> Peers:
-        """The connections to the other workers. They exist only once `connection` is set."""
-        assert self.connection is not None
-        return self.connection
+    def is_connected(self) -> bool:
+        """Whether this worker has connected to the others. The next four properties need that."""
+        return self._connection is not None
+
+    @property
+    def connection(self) -> Connection:
+        """The other workers."""
+        assert self._connection is not None
+        return self._connection
+
+    @property
+    def world(self) -> World:
+        """The ranks that the program sees, and the point that it has reached."""
+        return self.connection.world
+
+    @property
+    def collectives(self) -> Collectives:
+        """Gathers and reduces values among those ranks."""
+        return self.connection.collectives
+
+    @property
+    def directory(self) -> Directory:
+        """Who is present right now, and what each worker has published."""
+        return self.connection.directory
 
     @property
     def launcher(self) -> Launcher:
@@ -187,7 +215,7 @@ class Run:
     @property
     def sites(self) -> Sites:
         """The grouping of the workers into sites, each of which has the same data on all its workers."""
-        return Sites(self.peers, self.settings)
+        return self.connection.sites
 
     @property
     def sharing(self) -> SharingPolicy:
@@ -197,7 +225,7 @@ class Run:
     @property
     def worker(self) -> int:
         """This worker's ID, or 0 before it has connected. Unlike the rank, it stays the same when others are lost."""
-        return 0 if self.connection is None else self.connection.mesh.worker
+        return 0 if not self.is_connected else self.connection.worker
 
     @property
     def is_fitting(self) -> bool:
@@ -218,7 +246,7 @@ class Run:
 
     def check_split(self) -> None:
         """Raise WorkerLost if a worker is gone whose share of the data no other can take."""
-        if len(self.peers.world.workers) < self.workers_in_setup and self.is_split_in_setup:
+        if len(self.world.workers) < self.workers_in_setup and self.is_split_in_setup:
             raise WorkerLost(
                 "a worker is gone, and setup() has read the rank and the world size, so it may have given that worker"
                 " data that no other would train on. To go on after a loss, leave the split to a DistributedSampler,"
@@ -228,33 +256,22 @@ class Run:
     @property
     def is_outside(self) -> bool:
         """Whether this worker is joining a run and does not take part in it yet."""
-        return self.connection is not None and self.connection.world.is_outside
-
-    @property
-    def is_first_of_machine(self) -> bool:
-        """Whether this worker has the lowest ID among the remaining workers of its machine."""
-        mesh = self.peers.mesh
-        return is_first_of_machine(mesh.members.own, [*mesh.view.rows.values()])
-
-    @property
-    def is_first_of_command(self) -> bool:
-        """Whether this worker keeps files for the `decgan run` that has started it."""
-        return self.launcher.is_first_of_command(self.peers)
+        return self.is_connected and self.world.is_outside
 
     def tell_rank(self) -> None:
         """Give Lightning's rank-zero decorators this worker's rank."""
-        world = self.peers.world
+        world = self.world
         set_rank_zero(self.accesses.watched_rank(world.workers.index(self.worker)))
 
     def update_members(self) -> None:
         """Drop lost workers and update the ranks. The first of the remaining workers then logs and saves."""
-        world = self.peers.world
+        world = self.world
         if not world.is_with_others or self.trainer.state.finished:
             return
         engine = self.engine if self.stage else None
         is_report_due = engine is not None and engine.roster.is_due
-        mesh = self.peers.mesh
-        situation = mesh.view, world.workers, mesh.session, self.stage, self.is_training, world.is_outside
+        view, session = self.directory.view, self.connection.session
+        situation = view, world.workers, session, self.stage, self.is_training, world.is_outside
         if engine and not is_report_due and situation == self._situation:
             self.tell_rank()
             return
@@ -264,7 +281,7 @@ class Run:
             if engine:
                 engine.update_members()
             else:
-                self.peers.collectives.check_losses()
+                self.collectives.check_losses()
         if world.workers != workers_before or self.settings.plan.may_join or engine:
             self.tell_rank()
         if engine and self.is_training and not world.is_outside:
@@ -313,13 +330,13 @@ class Run:
     def report_length(self, batches: int) -> None:
         """Replace the epoch length that this worker has published, and that joining workers adopt."""
         self.reported_length = batches
-        self.sites.publish(data_of(self.peers.mesh.members.own)._replace(batches=batches))
+        self.sites.publish_length(batches)
 
     def gather_values(self, value: Any, what: str = "gather_values") -> list[Any]:
         """Gather a JSON-serializable value from every worker, in rank order. All workers must call this."""
-        if self.connection is None:
+        if not self.is_connected:
             return [value]
-        value_by_worker = self.connection.collectives.gather_values(what, value)
+        value_by_worker = self.collectives.gather_values(what, value)
         self.update_members()
         return [*value_by_worker.values()]
 

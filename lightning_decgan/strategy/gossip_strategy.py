@@ -6,7 +6,6 @@ The methods are in the order of a run. `_start_fit` tells the start of a `fit` f
 
 from __future__ import annotations
 
-import math
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
@@ -34,6 +33,7 @@ from lightning_decgan.compat.lightning_api import (
     reset_seed,
 )
 from lightning_decgan.engine.core import Engine
+from lightning_decgan.engine.costs import Advice
 from lightning_decgan.gossip import OuterNesterov
 from lightning_decgan.gossip.compression import Compression
 from lightning_decgan.gossip.exchange.rounds import Tamper
@@ -306,8 +306,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @evaluate.setter
     def evaluate(self, setting: str) -> None:
-        check_choice("evaluate", setting, EVALUATIONS)
-        self.evaluations.setting = setting
+        self.evaluations.choose(setting)
 
     @property
     @override
@@ -315,7 +314,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         model = super().model
         if self.fit is None:
             return model
-        return Unwrapped(model, self.determine_ddp_device_ids(), self.fit.engine._gradients.sync)  # type: ignore[return-value]
+        return Unwrapped(model, self.determine_ddp_device_ids(), self.fit.engine.gradient_sync)  # type: ignore[return-value]
 
     @model.setter
     def model(self, model: Module | None) -> None:
@@ -371,7 +370,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.absent_sites.forget()
         best_model.restore_paths(trainer)
         self._connect()
-        draws = RandomNumbers(self.peers, self.root_device)
+        draws = self.connection.make_random_numbers(self.root_device)
 
         yield from self._pass_data_hooks()  # Lightning runs `prepare_data` and `setup`.
 
@@ -412,7 +411,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             real_features.note_late_start(internals.all_layers(trainer))
         if self.settings.may_declare_pace and not run.traits.needs_every_step:
             fit.engine.allow_skipping()
-        fit.engine.begin(is_resumed=shard is not None, may_end_apart=internals.takes_batches_itself(trainer))
+        advice = Advice(on_means=self.evaluations.advice_on_means)
+        fit.engine.begin(advice, is_resumed=shard is not None, may_end_apart=internals.takes_batches_itself(trainer))
         fit.loop.begin_training()  # A join has set the epoch that this enters.
         self.scored_sites.begin_training()
 
@@ -460,13 +460,13 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
-        if self._peers is None or name == "Trainer.save_checkpoint":  # saving has waited for everybody already
+        if not self.is_connected or name == "Trainer.save_checkpoint":  # saving has waited for everybody already
             return
         if name == "train_dataloader()":
             self.run.data_order.forget_loaders()
         if not self._start.go_on(name):  # each part of the start that begins at a barrier waits for all itself
             self.gather_values(None, "barrier")
-        self._peers.world.asked.clear()
+        self.run.world.asked.clear()
 
     @override
     def on_train_start(self) -> None:
@@ -488,7 +488,6 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     def setup_distributed(self) -> None:
         environment = self.cluster_environment
         launcher = self._launcher
-        timeouts = self.settings.waits
         assert environment is not None
         assert isinstance(launcher, ScriptLauncher | SpawnLauncher)
         reset_seed()
@@ -496,29 +495,24 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         workers = environment.world_size()
         if isinstance(launcher, ScriptLauncher) and not self.is_open:
             start.check_number(workers)
-        place = partial(start.find_place, environment, self.num_nodes, self.run_name)
+        place = partial(start.find_place, environment, self.num_nodes, launcher.run_name)
         self.run.connect(workers, place, launcher.check_workers)
         launcher.all_have_met()
         self.evaluate = self.settings.flags.get("evaluate", self.evaluate)
-        mesh, world, collectives, _ = self.peers
-        mesh.members.timeout, mesh.world_timeout = timeouts  # replaces the timeouts of an earlier Trainer
-        world.meet_others()
-        collectives.outlive_losses = self.is_open
-        collectives.prepare = self.logs.reduce
-        world.on_rank_read = lambda: self.run.accesses.note_rank()  # each `fit` has another tracker
-        self.peers.begin_session()
+        # Each `fit` has another tracker of accesses.
+        self.connection.begin_trainer_session(self.logs.reduce, on_rank_read=lambda: self.run.accesses.note_rank())
         self.set_world_ranks()
 
     def _pass_data_hooks(self) -> Iterator[Point]:
         """Let one worker of each machine run `prepare_data`, and then all run the `setup` hooks."""
         self._until_setup.enter_context(added_hooks.no_group_for_preparing())
-        prepares = self._until_setup.enter_context(self.run.launcher.preparing(self.peers))
+        prepares = self._until_setup.enter_context(self.connection.preparing_data())
         if prepares is not None:
             self._until_setup.enter_context(changed(self.cluster_environment, prepares=prepares))
 
         yield Point.BEFORE_SETUP_HOOKS
         self._until_setup.close()
-        with changed(self.peers.mesh, world_timeout=math.inf):  # a download may take hours
+        with self.connection.without_deadline():  # a download may take hours
             self.gather_values(None, "barrier")
         self.run.begin_setup_hooks()
 
@@ -557,13 +551,14 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def _setup_model(self, model: Module) -> Module:  # type: ignore[override]
         """Give all workers the first worker's weights. As in DDP, this precedes optimizers, which may copy them."""
-        collectives = self.peers.collectives
+        collectives = self.run.collectives
         sharing = self.run.sharing
         if self.is_fitting:
             sharing.declarations.check()
         SiteMetrics.declare(sharing.is_shared_metric)
         lines = self.run.sites.describe_module(model, with_buffers=self.is_fitting and not self.engine)
-        consistency.compare_workers(collectives, [*lines, f"launch {self.launches} of the script"])
+        assert isinstance(self._launcher, ScriptLauncher | SpawnLauncher)
+        consistency.compare_workers(collectives, [*lines, f"launch {self._launcher.launches} of the script"])
         # Each worker keeps the tensors that it has restored, and gets the others from worker 0.
         kept: set[int] = set()
         if (restored := self.checkpoints.loader.restored) is not None:
@@ -590,7 +585,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if (shard := self.checkpoints.loader.restored) is not None:
             run.data_order.load_state_dict(shard["data_order"])
         adapter = TrainerAdapter(run, self.files, self.evaluate, resumed_attributes)
-        engine = Engine(adapter, self.peers, self.settings, interrupt=run.check_signal)
+        engine = Engine(adapter, self.connection, interrupt=run.check_signal)
         run.begin_fit(engine, draws)
         loop = Loop(run, engine, adapter, draws, self.logs, self.evaluations, self.checkpoints)
         return Fit(engine, adapter, loop, draws, run.data_order)
@@ -640,12 +635,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     def block_backward_sync(self) -> Any:
         if self.engine is None:
             return nullcontext()
-        return self.engine._gradients.sync.no_sync(self.module)
+        return self.engine.gradient_sync.no_sync(self.module)
 
     def _gossip(self) -> None:
         if self.fit:
-            self.fit.engine._gossiper.tamper = self.tamper
-            self.fit.engine.gossip()
+            self.fit.engine.gossip(self.tamper)
 
     @override
     def process_dataloader(self, dataloader: object) -> object:
@@ -701,8 +695,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             self.epoch_lengths.load(checkpoint)
             self._before_resume = self._read_attributes() if self.is_open else None
         if self.engine is not None:  # the model gets other weights, as it does after a learning rate search
-            self.engine.consensus.forget()
-            self.engine._gossiper.forget()
+            self.engine.forget_weights()
         return checkpoint
 
     @override
@@ -753,10 +746,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.checkpoints.loader.forget()
         with guarded("writing a checkpoint"):
             self.checkpoints.finish()
-        if self._peers is not None:
-            self._peers.collectives.outlive_losses = self.is_open
-            # Collectives are matched by their position in the training. Those that follow get one after the last epoch.
-            self._peers.world.enter_after_training()
+        if self.is_connected:
+            self.connection.end_trainer_session()
         super().teardown()
         if self.engine is not None:
             self.engine.consensus.follow()

@@ -30,7 +30,7 @@ def synchronized(module: torch.nn.Module, engine: Engine) -> AbstractContextMana
 
     def forward(layer: _BatchNorm, inputs: Tensor) -> Tensor:
         nonlocal is_checked
-        if layer not in layers or not layer.training or not engine._optimizers.is_training:
+        if layer not in layers or not layer.training or not engine.is_in_batch:
             return original(layer, inputs)
         if not is_checked:
             is_checked = True
@@ -43,7 +43,7 @@ def synchronized(module: torch.nn.Module, engine: Engine) -> AbstractContextMana
 @torch.compiler.disable
 def _check_batch(samples: int, engine: Engine) -> None:
     on_machine = sum(engine.group.gather("a count of the batch", samples))
-    if on_machine < LEAST_SAMPLES and len(engine._peers.world.workers) > engine.group.size:
+    if on_machine < LEAST_SAMPLES and len(engine.connection.world.workers) > engine.group.size:
         raise ValueError(
             f"sync_batchnorm=True needs at least {LEAST_SAMPLES} samples in the batches of a machine, found"
             f" {on_machine}: statistics are not shared between machines. Use a larger batch, GroupNorm, or"

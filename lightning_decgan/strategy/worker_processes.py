@@ -72,7 +72,15 @@ def _end_with_first_worker() -> None:
 
 
 class ScriptLauncher(_SubprocessScriptLauncher):
-    """Lightning's launcher for a script's other processes, changed so that they survive if one dies in training."""
+    """Lightning's launcher for a script's other processes, changed so that they survive if one dies in training.
+
+    Attributes:
+        run_name: tells this run from others on this machine.
+        launches: how many times this script has launched several workers.
+    """
+
+    run_name = ""
+    launches = 0
 
     def __init__(self, strategy: WorkerStrategy) -> None:
         assert strategy.cluster_environment is not None
@@ -98,8 +106,8 @@ class ScriptLauncher(_SubprocessScriptLauncher):
         if not self._strategy.is_open and self.cluster_environment.world_size() > 1:
             _launches += 1
         self.procs = _others
-        self._strategy.run_name = _run_name
-        self._strategy.launches = _launches
+        self.run_name = _run_name
+        self.launches = _launches
         _set_num_threads_if_needed(num_processes=self.num_processes)
         try:
             with self._strategy.run.until_return:
@@ -155,6 +163,9 @@ class SpawnLauncher(_MultiProcessingLauncher):
     and back, never over a network.
     """
 
+    run_name = ""  # as in `ScriptLauncher`
+    launches = 0  # these workers are started anew each time
+
     _strategy: WorkerStrategy
     _have_met: Any  # a flag by which a worker tells its parent process that all workers have connected
 
@@ -180,7 +191,7 @@ class SpawnLauncher(_MultiProcessingLauncher):
         tracebacks = [context.RawArray("c", _TRACEBACK_BYTES) for _ in range(self._strategy.num_processes)]
         results_reader, results_writer = context.Pipe(duplex=False)
         global_states = _GlobalStateSnapshot.capture() if self._start_method == "spawn" else None
-        self._strategy.run_name = secrets.token_hex(16)
+        self.run_name = secrets.token_hex(16)
         # Send parameters by value: torch would put them into /dev/shm, which has only 64 MB in a container.
         torch_reducer = patch_pickling(Parameter, _by_value)
         arguments = trainer, function, args, kwargs, results_writer, have_met, global_states, own_files.digests

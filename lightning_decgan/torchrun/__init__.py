@@ -3,9 +3,7 @@
     hooks.py       what is replaced in torch, and what is refused. `strategy/autoload.py` installs it
     wrapper.py     takes the place of `DistributedDataParallel`
     worker.py      connects, and gossips after the optimizers have stepped. Read this first
-    lag_limit.py   keeps the workers within a few steps of each other
     uses.py        notices that the script validates or saves a network
-    means.py       gives a worker the mean of all, although the others do something else
     watch.py       warns of a script that trains without gossip
 
 `hooks.py` is imported during `import torch`, which may itself be part of any import of this package. So it,

@@ -32,22 +32,21 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from lightning_decgan.engine import pending_passes, plain_loop
-from lightning_decgan.engine.connection import refuse_to_join
+from lightning_decgan.engine.connection import Connection
+from lightning_decgan.engine.costs import Advice
 from lightning_decgan.engine.driver import LoopDriver
 from lightning_decgan.engine.same_start import SameStart, digest_weights, refuse_start
+from lightning_decgan.engine.script_lag_limit import ScriptLagLimit
+from lightning_decgan.engine.script_means import ScriptMeans
 from lightning_decgan.engine.step_boundary import StepBoundary
 from lightning_decgan.gossip.averaging.edits import fingerprints
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.gossip.settings import Settings
-from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.launch.journal import Note
-from lightning_decgan.peers import PeerError, WorkerLost
-from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.torchrun.lag_limit import ScriptLagLimit
-from lightning_decgan.torchrun.means import ScriptMeans
+from lightning_decgan.peers import PeerError
 from lightning_decgan.torchrun.uses import Uses
 
 _log = logging.getLogger("lightning_decgan")
@@ -61,9 +60,12 @@ _OTHER_CALLS = (
     " dist.all_reduce(norm, dist.ReduceOp.MAX). If it resumes, every machine needs the same checkpoint"
 )
 
-_FEWER_MEANS = (
-    "A network gets that mean when the script validates, copies or saves it. With --evaluate fast, each rank keeps its"
-    " own weights there, which lack what the others have learned last"
+_ADVICE = Advice(
+    on_slow_machine="A script for torchrun cannot skip steps; a Trainer or a Node can",
+    on_means=(
+        "A network gets that mean when the script validates, copies or saves it. With --evaluate fast, each rank keeps"
+        " its own weights there, which lack what the others have learned last"
+    ),
 )
 
 current: Worker | None = None
@@ -75,9 +77,9 @@ def connect(timeout: timedelta | None) -> None:
     global current
     planned = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     settings = Settings(timeout=_SILENCE, world_timeout=max(timeout or timedelta(), Settings.world_timeout))
-    peers = plain_loop.connect(settings)
-    peers.collectives.only_root_waits = True
-    current = current or Worker(peers, settings, planned)
+    connection = plain_loop.connect(settings)
+    connection.follow_torch_collectives()
+    current = current or Worker(connection, settings, planned)
 
 
 class _Network(NamedTuple):
@@ -90,9 +92,9 @@ class _Network(NamedTuple):
 class Worker:
     """One process of a script. `planned` is the rank and the world size that it was started with."""
 
-    def __init__(self, peers: Peers, settings: Settings, planned: tuple[int, int]) -> None:
-        self._peers, self._settings, self._planned = peers, settings, planned
-        self._sites, self._lag_limit = Sites(peers, settings), ScriptLagLimit(peers)
+    def __init__(self, connection: Connection, settings: Settings, planned: tuple[int, int]) -> None:
+        self._connection, self._settings, self._planned = connection, settings, planned
+        self._sites, self._lag_limit = connection.sites, ScriptLagLimit(connection)
         self._networks = WeakKeyDictionary[DistributedDataParallel, _Network]()
         self._copies = WeakSet[DistributedDataParallel]()
         self._numbers = itertools.count()
@@ -106,7 +108,7 @@ class Worker:
         if self._training is not None:
             self._training.end_loop()
         self._end_training(settle=True)
-        module, collectives = wrapper.module, self._peers.collectives
+        module, collectives = wrapper.module, self._connection.collectives
         consistency.compare_workers(collectives, self._sites.describe_module(module, with_buffers=False))
         consistency.start_from_first(collectives, module, self._sites.sharing(module), kept)
         trained = {parameter for parameter in module.parameters() if parameter.requires_grad}
@@ -126,7 +128,7 @@ class Worker:
             return
         self._training = self._training or self._begin_training()
         self._training.see_forward()
-        self._training.engine._gradients.sync.see_forward(wrapper.module, wrapper.require_backward_grad_sync)
+        self._training.engine.gradient_sync.see_forward(wrapper.module, wrapper.require_backward_grad_sync)
 
     @torch.compiler.disable
     def after_forward(self, wrapper: DistributedDataParallel, output: Any) -> None:
@@ -142,7 +144,7 @@ class Worker:
 
     def warn_if_unwrapped(self) -> None:
         """Warn unless an engine has been made, by any front end. Call this when the script is seen to train."""
-        if self._peers.mesh.session:
+        if self._connection.session:
             return
         self._fix_workers()
         if os.environ.get("LOCAL_RANK", "0") == "0":
@@ -155,7 +157,7 @@ class Worker:
 
     def end(self) -> None:
         """Stop gossiping because the script has ended. Unless it has failed, wait for the other workers."""
-        if self._peers.mesh.members.own.endpoint.pid != os.getpid():  # a loader's forked process ends
+        if self._connection.directory.endpoint.pid != os.getpid():  # a loader's forked process ends
             return
         if getattr(sys, "last_value", None) is None:
             if self._training is not None:
@@ -175,9 +177,9 @@ class Worker:
         """Close the run to other workers, and say so. `connect` does not, as a Trainer or a `Node` may follow it."""
         if self._is_fixed:
             return
-        world = self._peers.world
+        world = self._connection.world
         if world.is_outside:
-            refuse_to_join(self._peers, f"nobody can join a script for torchrun after it has begun. {_TOGETHER}")
+            self._connection.refuse_to_join(f"nobody can join a script for torchrun after it has begun. {_TOGETHER}")
         launch = Launch.read()
         launch.journal.add(Note.FIXED)
         if (world.rank, world.size) != self._planned:
@@ -188,7 +190,7 @@ class Worker:
         if launch.options.get("pace") == "own":
             refuse("--pace must be equal for a script that counts its own steps, found own: use Lightning or a Node")
         self._is_fixed = True
-        self._peers.collectives.advice = _OTHER_CALLS
+        self._connection.explain_different_calls(_OTHER_CALLS)
         # `atexit` would run too late, because Python first waits for the gossip thread.
         threading._register_atexit(self.end)  # type: ignore[attr-defined]
         if world.size == 1:
@@ -203,21 +205,21 @@ class Worker:
             )
 
     def _begin_training(self) -> _Training:
-        if self._peers.mesh.session:
+        if self._connection.session:
             gc.collect()  # the networks of an earlier training may be garbage by now
         wrappers = {network.number: wrapper for wrapper, network in self._networks.items()}
         what = "the first forward pass of a DistributedDataParallel"
         # The weights of a network that has gossiped before differ between workers.
         new = {number: self._trained_by(wrapper) for number, wrapper in wrappers.items() if number > self._last_trained}
         own = [(number, digest_weights(new.get(number, ()))) for number in wrappers]
-        digests = {worker: dict(its) for worker, its in self._peers.collectives.gather_values(what, own).items()}
+        digests = {worker: dict(its) for worker, its in self._connection.collectives.gather_values(what, own).items()}
         numbers, first = sorted({*wrappers}.intersection(*digests.values())), min(digests)
         for number, worker in itertools.product(numbers, digests):
             if digests[worker][number] != digests[first][number]:
                 name = type(wrappers[number].module).__name__
-                label = self._peers.mesh.label
-                refuse_start(self._peers, f"{name} has other weights on {label(worker)} than on {label(first)}")
-        start = SameStart(self._peers, may_skip=False, counts_steps=self._last_trained < 0)
+                label = self._connection.directory.label
+                refuse_start(self._connection, f"{name} has other weights on {label(worker)} than on {label(first)}")
+        start = SameStart(self._connection, may_skip=False, counts_steps=self._last_trained < 0)
         start.add(parameter for number in numbers for parameter in new.get(number, ()))
         self._last_trained = max([self._last_trained, *numbers])
         common = [wrappers[number] for number in numbers]
@@ -233,9 +235,7 @@ class Worker:
         }
         unlisted = self._sites.sharing(modules).unlisted_buffers()
         vars(modules)["own_attributes"] = [name for name in unlisted if id(modules.get_buffer(name)) in left_out]
-        training = _Training(modules, trained, self._peers, self._settings, self._lag_limit, start)
-        training.engine._broadcasts.left_out = left_out
-        return training
+        return _Training(modules, trained, left_out, self._connection, self._settings, self._lag_limit, start)
 
     def _trained_by(self, wrapper: DistributedDataParallel) -> list[Tensor]:
         return [parameter for parameter in wrapper.parameters() if parameter in self._networks[wrapper].trained]
@@ -253,7 +253,8 @@ class _Training:
         self,
         modules: Module,
         trained: set[Tensor],
-        peers: Peers,
+        own_buffers: set[int],
+        connection: Connection,
         settings: Settings,
         lag_limit: ScriptLagLimit,
         start: SameStart,
@@ -261,16 +262,20 @@ class _Training:
         self._trained, self._lag_limit = trained, lag_limit
         self._named: dict[str, Tensor] = {name: each for name, each in modules.named_parameters() if each in trained}
         self._loop = plain_loop.PlainLoop(modules, [], [])  # the engine finds the optimizers when they step
-        peers.begin_session()
-        self._driver = LoopDriver(self._loop, peers, settings, start, settings.plan.for_torchrun(), trained)
+        connection.begin_session()
+        self._driver = LoopDriver(
+            self._loop,
+            connection,
+            start,
+            plan=settings.plan.for_torchrun(),
+            trained=trained,
+            own_buffers=own_buffers,
+            follow_step=self._end_step,
+        )
         self.engine = self._driver.engine
-        peers.collectives.before, peers.collectives.after = self._shared_steps, self._align_steps
-        self._driver.follow_step = self._end_step
-        self._driver.begin()
-        self.engine._slow_machine.advice = "A script for torchrun cannot skip steps; a Trainer or a Node can"
-        self.engine._recorder.advice_on_means = _FEWER_MEANS
+        self._driver.begin(_ADVICE)
         self.means = ScriptMeans(self.engine)
-        takes_means = settings.flags.get("evaluate", "consensus") == "consensus" and peers.world.size > 1
+        takes_means = settings.flags.get("evaluate", "consensus") == "consensus" and connection.world.size > 1
         on_use = self.means.apply if takes_means else lambda: None
         self._uses = Uses(modules, on_use, self.means.is_script_between_steps)
         self._boundary = StepBoundary()
@@ -279,13 +284,6 @@ class _Training:
         self._hooks = ExitStack()  # these run after the engine's own hooks, which scale the learning rates
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_step))
         self._hooks.enter_context(register_optimizer_step_post_hook(self._after_step))
-
-    def _shared_steps(self) -> int:
-        return self.engine.steps + self.engine._gossiper.step_offset
-
-    def _align_steps(self, highest: int) -> None:
-        """After a collective, date snapshots by the highest count of any worker. A scaler may have skipped steps."""
-        self.engine._gossiper.step_offset = highest - self.engine.steps
 
     def see_forward(self) -> None:
         """Prepare for a training pass. Raises a RuntimeError if weights change although no optimizer has stepped."""
@@ -321,14 +319,12 @@ class _Training:
         return dist.is_initialized() and not self._trained.isdisjoint(held([optimizer]))
 
     def _end_step(self) -> None:
-        engine = self.engine
         self.means.before_gossip()
-        with pending_passes.keeping_weights(engine._gossiper.vector.tensors):
+        with self._driver.keeping_weights():
             self._driver.end_step()
             self.means.count_step()
             self._lag_limit.step()
-            if engine._peers.world.is_outside:
-                raise WorkerLost(f"the others have evicted this worker: {engine._peers.mesh.members.own.reason}")
+            self.engine.connection.check_not_evicted()
             self._driver.begin_step()
         self._uses.after_step()
         self.means.after_step()
@@ -336,10 +332,10 @@ class _Training:
     def end_loop(self) -> None:
         """Train no more, but still come to the means that other workers ask for."""
         self._hooks.close()
-        self.means.has_ended = True
+        self.means.end_script()
         with suppress(PeerError):  # this worker's own loop has ended well
             self._driver.wait_for_group()
-        self.engine._peers.swaps.close()
+        self.engine.connection.decline_swaps()
 
     def end(self, settle: bool) -> None:
         """Stop gossiping. With `settle`, first apply the swaps that are open, as the neighbours do."""
@@ -347,7 +343,6 @@ class _Training:
         self._uses.close()
         self.means.close()
         if settle:
-            self.engine._gossiper.settle()
-            self.engine._gossiper.add_pending()
+            self._driver.apply_open_swaps()
         self.engine.release()
-        self.engine._peers.mesh.limits.model_bytes = float("inf")  # the next network may be larger
+        self.engine.connection.expect_another_model()

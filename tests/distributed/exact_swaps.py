@@ -77,7 +77,7 @@ def gossip_at_own_pace(device, keep_busy):
         while node.progress < 40:
             keep_busy()
             node.step()
-        return model.weight.detach().cpu() - make_model("cpu").weight.detach(), node.engine._gossiper.totals.swaps
+        return model.weight.detach().cpu() - make_model("cpu").weight.detach(), node.engine.measurements.totals.swaps
 
 
 def first_compressed_step(device, keep_busy, slow_copy=lambda: None, steps=20, **settings):

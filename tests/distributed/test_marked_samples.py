@@ -200,7 +200,7 @@ def with_a_trainer(folder, settings):
         "leaks": leaks(), "marks": sorted(MARKS), "log": lines.text, "has own folders": has_own_folders,
         "arrived": (model.phase, model.table, model.net.mask.tolist()),
         "is own": torch.equal(model.net.shown, sample("buffer")),
-        "hashes": [*strategy.peers.mesh.members.own.status["data"][1]],
+        "hashes": [*strategy.connection.directory.own_status["data"][1]],
     }  # fmt: skip
 
 

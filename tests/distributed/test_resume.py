@@ -19,10 +19,10 @@ from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler
 
 from lightning_decgan import OuterNesterov, PowerGossip, Sparse
 from lightning_decgan.data import DigitsDataModule
+from lightning_decgan.engine.directory import Directory
 from lightning_decgan.optim import OptimisticAdam, OptimisticSOAP
 from lightning_decgan.strategy import DecentralizedGossipStrategy
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, CheckpointError
-from lightning_decgan.strategy.fit_state import Run
 from tests.distributed.models import UsersGAN, make_trainer
 from tests.distributed.workers import Outcomes, run_cases, run_workers
 from tests.programs import modules as users
@@ -373,7 +373,7 @@ def keep_by_own_metric(folder: str) -> list[str]:
     trainer = make_trainer("decentralized_gossip", 2, default_root_dir=home, max_epochs=3, limit_val_batches=0,
                            enable_checkpointing=True, callbacks=[saver])  # fmt: skip
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Run, "is_first_of_machine", True)
+        patch.setattr(Directory, "is_first_of_machine", True)
         patch.setattr(type(trainer), "node_rank", int(os.environ["RANK"]))
         trainer.fit(JudgesAlone())
     return sorted(path.parent.name for path in home.rglob("worker-*"))

@@ -276,11 +276,13 @@ def test_gossip_catches_a_sleeper_up_and_the_other_loses_nothing(lab, has_traine
 
 def as_run(node):
     """Return what sending a checkpoint needs of a Trainer's `Run`."""
-    engine = node.engine
-    run = SimpleNamespace(worker=node.rank, peers=engine._peers, sites=engine._sites, settings=engine._settings)
+    engine, connection = node.engine, node.engine.connection
+    run = SimpleNamespace(worker=node.rank, connection=connection, sites=connection.sites, settings=engine._settings)
+    run.world, run.collectives, run.directory = connection.world, connection.collectives, connection.directory
+    run.is_connected = True
     run.module = torch.nn.Identity()
     run.trainer = SimpleNamespace(strategy=DecentralizedGossipStrategy())
-    run.gather_values = lambda value, what: [*engine._peers.collectives.gather_values(what, value).values()]
+    run.gather_values = lambda value, what: [*connection.collectives.gather_values(what, value).values()]
     return run
 
 

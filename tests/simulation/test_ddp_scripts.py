@@ -13,9 +13,9 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils.data import DistributedSampler
 
 from lightning_decgan import Node
+from lightning_decgan.engine.script_lag_limit import LEAD_STEPS
 from lightning_decgan.peers import PeerError
 from lightning_decgan.torchrun import hooks
-from lightning_decgan.torchrun.lag_limit import LEAD_STEPS
 from lightning_decgan.torchrun.watch import Watch
 from lightning_decgan.torchrun.wrapper import DistributedDataParallel
 from tests.simulation.runners import simulated

@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy
-from lightning_decgan.strategy.loop.promises import LEAD_STEPS
+from lightning_decgan.engine.promises import LEAD_STEPS
 from tests.distributed.models import make_trainer
 from tests.peers.processes import die
 from tests.simulation.runners import freeze, simulated

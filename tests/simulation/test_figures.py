@@ -33,9 +33,9 @@ def test_both_machines_report_what_each_has_trained_and_warn_of_nothing(lab, epo
     lab.wait(30)
     assert "Measured so far:" in status.describe(climbers[0].node.engine._peers.mesh.members.table())
     lab.finish()
-    totals = [climber.node.engine._gossiper.totals for climber in climbers]
+    totals = [climber.node.engine.measurements.totals for climber in climbers]
     for climber in climbers:
-        machines = climber.node.engine._recorder.machines
+        machines = climber.node.engine.measurements.machines
         assert [machine["batches"] for machine in machines] == [len(each.batches) for each in climbers]
         for machine, its in zip(machines, totals, strict=True):
             trained_seconds = machine["seconds"] - sum(machine["waits"].values())
@@ -50,7 +50,7 @@ def test_both_machines_report_what_each_has_trained_and_warn_of_nothing(lab, epo
 def test_waiting_for_a_slower_machine_is_measured(lab):
     _, second = two_homes(lab, 3 * SECONDS, steps=30, settings={"pace": "equal"})
     lab.finish()
-    fast, slow = second.node.engine._recorder.machines
+    fast, slow = second.node.engine.measurements.machines
     waited_seconds = fast["waits"]["other workers"]
     assert waited_seconds == pytest.approx(2 * SECONDS * len(second.batches) - 4 * 3 * SECONDS, rel=0.1)
     assert slow["waits"]["other workers"] < 3 * SECONDS
@@ -94,13 +94,13 @@ def test_gossip_within_a_machine_is_no_exchange_and_a_machine_that_left_is_liste
     lab.wait(1)
     sibling = Climber(lab, 60, SECONDS).start(first, first.machine)
     lab.wait(15)
-    (machine,) = first.node.engine._recorder.machines
-    assert machine["models"] == machine["bytes_sent"] == 0 < first.node.engine._gossiper.totals.swaps
+    (machine,) = first.node.engine.measurements.machines
+    assert machine["models"] == machine["bytes_sent"] == 0 < first.node.engine.measurements.totals.swaps
     guest = Climber(lab, 60, SECONDS).start(first)
     lab.wait(30)
     guest.error = SystemExit(143)
     lab.finish()
-    here, there = first.node.engine._recorder.machines
+    here, there = first.node.engine.measurements.machines
     assert here["batches"] == len(first.batches) + len(sibling.batches)
     assert here["seconds"] == pytest.approx(60 * SECONDS, rel=0.1)
     assert there["batches"] == len(guest.batches) - 1

@@ -49,9 +49,9 @@ def fit(lab, pace, callbacks_of, evaluate="consensus", path=None, model=Apart, *
         trainer = make_trainer(strategy, 1, num_nodes=2, callbacks=callbacks, **{"max_epochs": 4} | settings)
         trainer.fit(model(), DataLoader(range(8)), DataLoader(range(2)), ckpt_path=path)
 
-    def counted(engine):
+    def counted(engine, **options):
         means.append(engine._training._trainer.current_epoch)
-        take_average(engine)
+        take_average(engine, **options)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Roster, "average_seconds", lambda *_: 60.0)

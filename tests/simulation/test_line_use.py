@@ -46,10 +46,10 @@ class Idlers:
         lab.wait(8)
 
     def mbits(self, seconds):
-        before = {rank: node.engine._gossiper.totals.bytes_sent for rank, node in sorted(self.nodes.items())}
+        before = {rank: node.engine.measurements.totals.bytes_sent for rank, node in sorted(self.nodes.items())}
         self._lab.wait(seconds)
         return [
-            8e-6 * (self.nodes[rank].engine._gossiper.totals.bytes_sent - sent) / seconds
+            8e-6 * (self.nodes[rank].engine.measurements.totals.bytes_sent - sent) / seconds
             for rank, sent in before.items()
         ]
 
@@ -137,7 +137,7 @@ def test_with_rounds_a_gpu_fills_its_line_unless_that_holds_up_collectives(
 
     lab.torchrun(work, [lab.network.add(mbit=MBIT) for _ in range(2)])
     lab.wait(8)
-    totals = nodes[0].engine._gossiper.totals
+    totals = nodes[0].engine.measurements.totals
     steps, sent_bytes = totals.steps, totals.bytes_sent
     lab.wait(8)
     assert 8e-6 * (totals.bytes_sent - sent_bytes) / 8 > least_share * MBIT

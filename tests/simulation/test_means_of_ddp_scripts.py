@@ -169,7 +169,7 @@ def test_a_script_that_loads_its_best_weights_keeps_them(lab, layout, has_valida
 @simulated
 def test_a_moving_average_that_reads_the_state_dict_in_every_step_takes_no_mean(lab):
     means, take_average = [], Engine.take_average
-    Engine.take_average = lambda engine: (means.append(engine.steps), take_average(engine))
+    Engine.take_average = lambda engine, **options: (means.append(engine.steps), take_average(engine, **options))
 
     def script(rank):
         climb, average = Climb(rank), 0.0

@@ -231,7 +231,7 @@ def test_two_workers_that_have_napped_together_do_not_take_each_others_weights_f
 
 @simulated
 def test_an_interrupt_in_the_last_mean_leaves_a_model_though_the_script_has_saved_none_yet(lab):
-    def interrupt():
+    def interrupt(is_for_good):
         raise KeyboardInterrupt
 
     first, _ = together(lab, 0.5, 0.5, steps=15, epoch_samples=50)

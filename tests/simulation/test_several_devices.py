@@ -39,7 +39,7 @@ def test_a_slow_uplink_does_not_hold_up_the_steps(lab, machines, devices, is_gro
     lab.until(lambda: all(len(climber.batches) > 25 for climber in climbers))
     for climber in climbers:
         assert climber.batches[25].time - climber.batches[0].time < 1.2 * 25 * STEP_SECONDS
-        assert climber.node.engine._gossiper.totals.swaps > 12 or not climber.node.engine.group.is_leader
+        assert climber.node.engine.measurements.totals.swaps > 12 or not climber.node.engine.group.is_leader
     assert lab.workers[0].said("compressed from now on")
 
 

@@ -56,7 +56,7 @@ def test_four_workers_that_begin_together_on_a_slow_line_all_count_and_swap_ever
         climber.start(climbers[0], mbit=0.4, latency_seconds=0.025)
     lab.finish()
     assert not any(batch.is_stale for climber in climbers for batch in climber.batches)
-    assert min(climber.node.engine._gossiper.totals.swaps for climber in climbers) > 30
+    assert min(climber.node.engine.measurements.totals.swaps for climber in climbers) > 30
 
 
 @pytest.mark.parametrize("settings", [{}, {"gossip_every": 40}, {"compression": "exact"}, {"data": "own"}], ids=str)
@@ -103,12 +103,12 @@ def test_messages_shrink_only_where_they_do_not_fit_and_one_line_says_so(lab, mb
     machines = [lab.network.add(mbit=mbits[0], latency_seconds=0.001) for _ in climbers]
     workers = lab.torchrun(lambda: climbers[int(os.environ["RANK"])].train(), machines)
     lab.until(lambda: len(climbers[0].batches) > 3)
-    assert (climbers[0].node.engine._gossiper.totals.bytes_sent < 1_000_000) == (shrinks and mbits[0] == 13)
+    assert (climbers[0].node.engine.measurements.totals.bytes_sent < 1_000_000) == (shrinks and mbits[0] == 13)
     machines[0].mbit = machines[1].mbit = mbits[1]
     lab.finish()
     assert [len(worker.said("compressed from now on (compression='auto')")) for worker in workers] == [shrinks, 0]
     for climber in climbers:
-        sent_bytes = climber.node.engine._gossiper.last_report.bytes_sent
+        sent_bytes = climber.node.engine.measurements.last_report.bytes_sent
         assert sent_bytes < 300_000 if shrinks else sent_bytes == 1_000_000
         assert climber.height == pytest.approx(16), "the change has left the mean alone"
 

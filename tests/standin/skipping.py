@@ -23,7 +23,7 @@ def steps(node, count):
         if step == SKIPPED.start - 1 or step >= SKIPPED.stop:
             dist.barrier()
         if step == SKIPPED.start - 1 and node.rank == 1:
-            node.engine._pacing.let_others_go_ahead()
+            node.engine.pacing.let_others_go_ahead()
             mesh.wait(lambda: node.engine.clock.furthest.steps == SKIPPED.stop, list, "to train on", 120.0)
             mesh.wait(lambda: collectives.awaited, list, "to meet", 120.0)
         trained.append(step)

@@ -205,7 +205,7 @@ def train_on_one_thread(settings):
             node.step()
         node.engine._gossiper.wait()
         others.append(node.engine._gossiper._thread.submit(standin.kernels).result())
-    return others, node.engine._gossiper.totals.swaps
+    return others, node.engine.measurements.totals.swaps
 
 
 @pytest.mark.parametrize("settings", [{"compression": "exact"}, {"max_mbit": 1}], ids=str)

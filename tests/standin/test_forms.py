@@ -177,7 +177,7 @@ def join(devices):
             optimizer.step()
             time.sleep(0.01)
             node.step()
-    return layer.weight.cpu().tolist(), node.engine._gossiper.totals.swaps
+    return layer.weight.cpu().tolist(), node.engine.measurements.totals.swaps
 
 
 @pytest.mark.parametrize("devices", [("cpu", "standin"), ("standin", "cpu")])

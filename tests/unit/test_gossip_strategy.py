@@ -27,6 +27,7 @@ from torch.utils.data import DataLoader
 from torchmetrics import MeanMetric
 
 from lightning_decgan import OuterNesterov
+from lightning_decgan.engine.directory import Directory
 from lightning_decgan.peers.membership.members import SILENT, Row, View
 from lightning_decgan.peers.rendezvous.meeting import alone
 from lightning_decgan.strategy import DecentralizedGossipStrategy
@@ -184,7 +185,7 @@ def test_a_module_may_have_no_optimizer() -> None:
 def test_the_smaller_side_of_a_split_names_its_files_apart_also_if_it_misses_the_others_one_by_one() -> None:
     suffixes = []
     for side in ([0], [1, 2, 3], [0, 1], [2, 3]):
-        files = Files(SimpleNamespace(peers=alone()))
+        files = Files(SimpleNamespace(directory=Directory(alone())))
         rows, gone = {worker: Row(worker, worker) for worker in range(4)}, {}
         files.follow(View((0, 1, 2, 3), rows), is_first=False)
         for lost in sorted({0, 1, 2, 3} - {*side}):

@@ -53,7 +53,7 @@ class AbsentSites(Checkpoint):
             return
         self._follow(strategy)
         # A site whose process is slow to end is still a member, but has not validated.
-        validated = {*strategy.peers.world.workers}
+        validated = {*strategy.connection.world.workers}
         lacks_site = any(validated.isdisjoint(self._others[site]) for site in self._in_spare & self._others.keys())
         if self._others and not lacks_site and _is_first_of_site(strategy) and not strategy.is_outside:
             self._spare = _save(strategy, self._folder / "with-other-sites.ckpt")
@@ -82,7 +82,7 @@ class AbsentSites(Checkpoint):
 
     def _follow(self, strategy: Any) -> None:
         """Keep and name a checkpoint if a site has left since the last call."""
-        view = strategy.peers.mesh.view
+        view = strategy.connection.directory.view
         if view is self._view or strategy.is_outside:
             return
         before, self._view, self._others = self._others, view, {}

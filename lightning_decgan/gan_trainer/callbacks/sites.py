@@ -16,16 +16,15 @@ from lightning_decgan.compat.lightning_api import Callback, LightningModule, Tra
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
 from lightning_decgan.data.folder.left_out import listed
+from lightning_decgan.engine.questions import Questions
 from lightning_decgan.gan_trainer.runs.embedded import SITE_KEY, TABLE_KEY
 from lightning_decgan.launch.exits import refuse
-from lightning_decgan.peers.protocols.transfer import check_not_over
-from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 
 log = logging.getLogger(__name__)
 
 
-_TOPIC, _ASK_SECONDS = "classes", 2.0
+_TOPIC = "classes"
 _SILENT_SECONDS = 3.0  # a site counts as absent before it is evicted, because a GPU forgets much until then
 
 
@@ -68,13 +67,14 @@ class SharedClasses(Callback):
         self._claim = claim._replace(
             keys=[*claim.keys, *_keys_of_site(strategy)], weight=claim.weight * strategy.settings.site_weight
         )
+        questions = Questions(strategy.connection, _TOPIC)
         if strategy.is_outside:
-            self._take(gan, self._ask_first(strategy.peers.mesh))
+            self._take(gan, ClassTable.from_state(questions.ask(self._claim, "to say which classes they have")))
         else:  # each of the machines that begin together has only its own classes so far
             first_table, *_ = strategy.gather_values(gan.class_table.state_dict())
             gan.class_table = ClassTable.from_state(first_table)
             self._compare(strategy, gan)
-        strategy.peers.mesh.on(_TOPIC, lambda message: _reserve(gan.class_table, message))
+        questions.answer_with(lambda claim: _reserve(gan.class_table, Claim(*claim)))
 
     def on_train_batch_start(self, trainer: Any, gan: Any, *_: Any) -> None:
         """Tells the GAN which classes no present site has."""
@@ -83,12 +83,11 @@ class SharedClasses(Callback):
             return
         present = {own.name}
         if getattr(trainer.strategy, "is_open", False):
-            mesh = trainer.strategy.peers.mesh
-            if mesh.members.own.status.get("site_name") != own.name:
-                mesh.tell(site_name=own.name)
-            with mesh.changed:
-                heard = [worker for worker in mesh.view.workers if mesh.silence(worker) < _SILENT_SECONDS]
-                present |= {status.get("site_name") for status in mesh.statuses(heard).values()}
+            directory = trainer.strategy.connection.directory
+            if directory.own_status.get("site_name") != own.name:
+                directory.publish(site_name=own.name)
+            statuses = directory.statuses(directory.heard_within(_SILENT_SECONDS))
+            present |= {status.get("site_name") for status in statuses.values()}
         gan.class_replay.follow(gan, table.absent_shares(present))
 
     def on_validation_start(self, trainer: Trainer, gan: Any) -> None:
@@ -125,19 +124,11 @@ class SharedClasses(Callback):
         keys = [*self._earlier_keys, _digest(identity)]
         return Claim(socket.gethostname(), keys, len(data.train_dataset), classes, data.groups or 1)
 
-    def _ask_first(self, mesh: Any) -> ClassTable:
-        def ask() -> Any:
-            check_not_over(mesh)
-            first = next((worker for worker in mesh.view.workers if worker != mesh.worker), None)
-            return first is not None and mesh.ask(first, _TOPIC, self._claim, _ASK_SECONDS)
-
-        return ClassTable.from_state(mesh.wait(ask, tuple, "to say which classes they have", mesh.world_timeout))
-
     def _compare(self, strategy: Any, gan: Any) -> None:
         """All take the table that knows most, and add everybody's classes in the same order; a collective."""
         tables, claims = zip(*strategy.gather_values([gan.class_table.state_dict(), self._claim]), strict=True)
         newest = max(map(ClassTable.from_state, tables), key=lambda table: (len(table.names), len(table.sites)))
-        with strategy.peers.mesh.changed:  # a newcomer may have been given slots meanwhile
+        with Questions(strategy.connection, _TOPIC).postponed():  # a newcomer may have been given slots meanwhile
             is_ahead = gan.class_table.names[: len(newest.names)] == newest.names != gan.class_table.names
             self._take(gan, gan.class_table if is_ahead else newest, (Claim(*claim) for claim in claims))
 
@@ -158,9 +149,9 @@ class SharedClasses(Callback):
                 log.info("site %s has %s", site.name, groups if site.groups else f"the classes {listed(names)}")
 
 
-def _reserve(table: ClassTable, message: Message) -> dict[str, Any]:
+def _reserve(table: ClassTable, claim: Claim) -> dict[str, Any]:
     """Answers a newcomer."""
-    _add_if_room(table, Claim(*message.head), has_trained=False)
+    _add_if_room(table, claim, has_trained=False)
     return table.state_dict()
 
 
@@ -200,7 +191,7 @@ class OwnResults(Callback):
     def on_fit_start(self, trainer: Any, pl_module: LightningModule) -> None:
         """Draws this machine's real images."""
         if _is_follower(trainer) and (grid := find_callback(trainer, SampleGrid)):
-            with trainer.strategy.peers.world.solo():
+            with trainer.strategy.connection.world.solo():
                 grid.on_fit_start(trainer, pl_module)
 
     def on_train_start(self, trainer: Any, pl_module: LightningModule) -> None:
@@ -211,7 +202,7 @@ class OwnResults(Callback):
     def on_train_end(self, trainer: Any, pl_module: LightningModule) -> None:
         """Draws samples as a worker that is alone would."""
         if _is_follower(trainer) and (grid := find_callback(trainer, SampleGrid)):
-            with trainer.strategy.peers.world.solo():
+            with trainer.strategy.connection.world.solo():
                 grid.on_validation_end(trainer, pl_module)
 
 

@@ -149,6 +149,10 @@ class Sites:
         data = data._replace(setting=settings.data, is_site=settings.site_per_worker)
         self._mesh.tell(data=[*data._replace(weight=settings.site_weight, session=session)])
 
+    def publish_length(self, batches: int) -> None:
+        """Replace the epoch length in what this worker has published."""
+        self.publish(data_of(self._mesh.members.own)._replace(batches=batches))
+
     def publish_setting(self) -> None:
         """Tell all workers this one's setting `data`, which they need before it has a loader."""
         if self._needs_proof:

@@ -92,7 +92,7 @@ class Status(TypedDict, total=False):
     fetched: Sequence[Any]
     #: As `fetched`, but for the last batch that it has begun, where `on_train_batch_start` may end the epoch.
     begun: Sequence[Any]
-    #: The session, and the plan of an epoch whose share it will finish in time (`strategy/loop/promises.py`).
+    #: The session, and the plan of an epoch whose share it will finish in time (`engine/promises.py`).
     promise: Sequence[int]
 
     # ---- its group: gossip/workers/grouping.py, peers/group.py ----

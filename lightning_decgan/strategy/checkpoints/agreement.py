@@ -38,7 +38,7 @@ class Agreement:
 
 def is_catching_up(run: Run) -> bool:
     """Whether this worker has joined with weights that are older than its step, and gossip has yet to replace them."""
-    return run.engine is not None and run.stage is Stage.TRAINING and run.engine._freshness.is_catching_up
+    return run.engine is not None and run.stage is Stage.TRAINING and run.engine.is_catching_up
 
 
 def _make_offer(run: Run, evaluations: Evaluations, path: str | Path) -> list[Any]:
@@ -52,11 +52,11 @@ def _make_offer(run: Run, evaluations: Evaluations, path: str | Path) -> list[An
 
 def agree(run: Run, evaluations: Evaluations, path: str | Path) -> Agreement | None:
     """Agree with the others on the checkpoint's name and model. Return None if this worker saves alone."""
-    engine, trainer, world = run.engine, run.trainer, run.peers.world
+    engine, trainer, world = run.engine, run.trainer, run.world
     # The workers cannot meet after an interrupt, so the first one saves its own state.
     if trainer.interrupted and world.size > 1:
         world.begin_echoing()
-    if run.peers.collectives.is_alone:
+    if run.collectives.is_alone:
         return None
     try:
         offers = run.gather_values(_make_offer(run, evaluations, path), "save_checkpoint")

@@ -54,7 +54,7 @@ def bring_to_first(run: Run, catalog: Catalog) -> None:
     missing = [file for file in map(catalog.file_for, sorted(named)) if not catalog[file].is_here]
     of_first, *_ = run.gather_values([*map(catalog.id_of, missing)], _WHAT)
     for checkpoint_id in of_first:
-        ensure_local(catalog.find(checkpoint_id), run, is_wanted=run.peers.world.is_first)
+        ensure_local(catalog.find(checkpoint_id), run, is_wanted=run.world.is_first)
 
 
 def bring_to_each_machine(run: Run, catalog: Catalog, newest_here: Callable[[], str]) -> None:
@@ -65,7 +65,7 @@ def bring_to_each_machine(run: Run, catalog: Catalog, newest_here: Callable[[], 
         for attribute in PATHS:
             path = getattr(saver, attribute)
             file = catalog.file_for(path)
-            if run.peers.world.is_first and _is_lost(run, catalog[file]):
+            if run.world.is_first and _is_lost(run, catalog[file]):
                 ranked = _ranked_files(saver, catalog) if attribute == "best_model_path" else []
                 file = next(filter(stamp_of, ranked), "") or newest_here()
                 _log.warning("%s is on no machine that is left, so %s names %s", path, attribute, file)
@@ -101,8 +101,8 @@ def _ranked_files(saver: ModelCheckpoint, catalog: Catalog) -> list[str]:
 def _bring(run: Run, catalog: Catalog, file: str, stamp: list[int]) -> str:
     """Return this machine's file for the first worker's, which has this stamp; "" if it could not get one."""
     found = file if stamp_of(file) == stamp else catalog.own_file_like(file)
-    is_wanted = bool(file) and not found and run.is_first_of_command
-    target = file if run.peers.world.is_first else free_name(file)
+    is_wanted = bool(file) and not found and run.directory.is_first_of_command
+    target = file if run.world.is_first else free_name(file)
     if ensure_local(target, run, is_wanted):
         found = target
     return run.sites.from_first_of_machine(_WHAT, found)

@@ -125,7 +125,7 @@ class Catalog:
     @property
     def is_private(self) -> bool:
         """Whether machines must neither learn nor choose each other's paths. By default they do, as under DDP."""
-        return self._run.connection is not None and self._run.sites.has_own_data
+        return self._run.is_connected and self._run.sites.has_own_data
 
     def file_for(self, path: str) -> str:
         """Return this worker's file for the path that its callbacks know."""

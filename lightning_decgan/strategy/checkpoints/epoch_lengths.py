@@ -78,7 +78,7 @@ class EpochLengths:
         self._saved = saved
         run.accesses.note_length("the run that is resumed")
         if any(map(self._length_to_keep, tree_leaves(run.trainer.train_dataloader))):  # `setup` has asked for them
-            with run.peers.world.echoing():
+            with run.world.echoing():
                 internals.make_loaders(run.trainer.fit_loop, anew=True)
 
     def follow(self, loader: Any) -> None:
@@ -118,7 +118,7 @@ class EpochLengths:
         run.until_return.callback(give_share, sampler, None)
         own_data.set_length(loader, batches, run.sites.place)
         run.report_length(batches)
-        if run.peers.world.is_first:
+        if run.world.is_first:
             text = "an epoch keeps the checkpoint's %d batches for the sake of schedules; one pass now takes %d"
             _log.info(text, batches, one_pass)
 

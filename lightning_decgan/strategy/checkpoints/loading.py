@@ -58,34 +58,24 @@ class Loader:
         A worker that has died alone loads the run's newest checkpoint in place of the script's.
         """
         run = self._run
-        run.read_own_checkpoint = dict
+        run.defer_own_checkpoint()
         if run.is_fitting and run.is_outside:  # this worker is joining a run, and gets a copy from the others
             if path:
                 weights_only = is_weights_only(args[0] if args else kwargs.get("weights_only"))
-                run.read_own_checkpoint = partial(own_state.read, str(path), run, weights_only)
+                run.defer_own_checkpoint(partial(own_state.read, str(path), run, weights_only))
             return
-        restart = self._run.launcher.restart
+        restart, is_private = self._run.launcher.restart, self._catalog.is_private
         is_tuning = any(getattr(callback, "_early_exit", False) for callback in run.trainer.callbacks)
         with changed(self, _is_resuming=True):
             if restart.must_resume and run.is_fitting and not is_tuning:
                 try:
-                    original(self._agree_to_resume(restart.choose(path and str(path))), *args, **kwargs)
+                    original(
+                        self._files.agree_to_resume(restart.choose(path and str(path)), is_private), *args, **kwargs
+                    )
                 except stored.CheckpointError as error:
                     restart.give_up(str(error))
             else:
-                original(self._agree_to_resume(path), *args, **kwargs)
-
-    def _agree_to_resume(self, path: Any) -> Any:
-        """Return `path`, or if only other workers have one, a path that stands for theirs. All must call this."""
-        is_private = self._catalog.is_private
-        report = [bool(path), None] if is_private else [path and str(path), self._files.own_folders()]
-        for their_path, their_folders in self._run.gather_values(report, "ckpt_path"):
-            if their_path and not path:
-                if is_private or their_folders is None:  # there is no such file, so this worker is sent a copy
-                    return os.path.join(self._run.trainer.default_root_dir, "checkpoint-of-another-site")
-                # The other worker's folders are needed to translate the path for this machine.
-                path, self._files.folders = their_path, their_folders
-        return path
+                original(self._files.agree_to_resume(path, is_private), *args, **kwargs)
 
     def load(self, path: str | Path, read: Callable[..., dict[str, Any]], weights_only: bool) -> dict[str, Any]:
         """Load a checkpoint, with this worker's shard if as many workers resume it as have saved it."""
@@ -94,7 +84,7 @@ class Loader:
         self.restored = None
         path = self._catalog.saved_as.get(str(path), self._files.on_this_machine(path))
         is_own_copy = self._catalog[path].is_on_each_machine(with_counters=run.is_fitting)
-        is_private = run.connection is not None and run.sites.is_private
+        is_private = run.is_connected and run.sites.is_private
         reports = run.gather_values([self._catalog.id_of(path), is_own_copy], "load_checkpoint")
         (first_id, *_), are_own_copies = zip(*reports, strict=True)
         if not all(are_own_copies):
@@ -104,7 +94,7 @@ class Loader:
             source = local_copy(path, run, completes=not is_private, weights_only=weights_only)
         trusted_digests = own_files.of_all_workers(run)
         with stored.explain_unpickling_error(path), source as file:
-            is_of_other_site = file != path and (is_private or run.peers.collectives.is_between_sites())
+            is_of_other_site = file != path and (is_private or run.collectives.is_between_sites())
             is_trusted = not is_of_other_site and (not weights_only or own_files.is_among(file, trusted_digests))
             if not self._has_users_plugin and is_damaged_file(file):
                 raise stored.damaged(path if file == path else f"another machine's {path}")
@@ -116,9 +106,10 @@ class Loader:
             if run.engine is None and not run.sites.has_own_data:
                 has_file = os.path.isfile(own_state.find(path, run))
                 own = own_state.read(path, run, weights_only) if has_file else {}
-                run.read_own_checkpoint, lacking = own.copy, site_filter.lacking_in(checkpoint, own)
+                run.defer_own_checkpoint(own.copy)
+                lacking = site_filter.lacking_in(checkpoint, own)
             elif run.engine is None or (run.is_fitting and os.path.isfile(path)):  # else memory has the best state
-                run.read_own_checkpoint = partial(own_state.read, path, run, weights_only)
+                run.defer_own_checkpoint(partial(own_state.read, path, run, weights_only))
             checkpoint = site_filter.from_other(checkpoint, run)
         if file == path and run.settings.data == "own":
             self._catalog.resumed_paths.update(_kept_paths(checkpoint))

@@ -34,9 +34,9 @@ def of_all_workers(run: Run) -> set[str]:
     """Return the digests of all workers if their objects may be unpickled, else this worker's. All must call this."""
     if not _IS_NEEDED:
         return set()
-    if run.connection is None or not run.peers.collectives.may_unpickle():
+    if not run.is_connected or not run.collectives.may_unpickle():
         return digests
-    return digests.union(*run.peers.collectives.gather_values("load_checkpoint", sorted(digests)).values())
+    return digests.union(*run.collectives.gather_values("load_checkpoint", sorted(digests)).values())
 
 
 def is_among(path: str | os.PathLike, written: Collection[str]) -> bool:

@@ -73,12 +73,12 @@ class OwnModel:
         """Save the final model, unless the run's last checkpoint is on this machine. All workers must call this."""
         if not self._is_needed:
             return
-        is_first = self._run.peers.world.is_first
+        is_first = self._run.world.is_first
         if self.path is not None:
             if not is_first and self._run.trainer.checkpoint_callbacks:
                 self._checkpoints.save_alone(self.path)
             return
-        if self._launcher.is_first_of_command(self._run.peers):
+        if self._run.directory.is_first_of_command:
             if self._checkpoints.last_saved is not None:
                 _, step = self._checkpoints.last_saved
                 self._save_unless_there(step)
@@ -96,7 +96,7 @@ class OwnModel:
 
     def save_on_leaving(self, error: BaseException) -> None:
         """Save this worker's model if it leaves in good order, or if the script asks for that after any error."""
-        engine, world = self._run.engine, self._run.peers.world
+        engine, world = self._run.engine, self._run.world
         savers = [each for each in best_model.savers_of(self._run.trainer) if getattr(each, "save_on_exception", False)]
         if engine is not None and len(world.workers) + len(engine.roster.lost) > 1:
             for saver in savers:  # it is about to save one worker's own model, which may be worse than a mean
@@ -109,7 +109,7 @@ class OwnModel:
         if not engine.group.has_sound_weights():
             _log.warning("this machine does not save its model, which an unfinished collective may have spoilt")
             return
-        engine._optimizers.close()  # a group may break within a step, whose learning rates are scaled
+        engine.abort_batch()  # a group may break within a step, whose learning rates are scaled
         if self._before_validation:
             engine.consensus.restore()
             engine.consensus.forget()
@@ -139,7 +139,7 @@ class OwnModel:
         if self._checkpoints.last_saved is not None:
             path, _ = self._checkpoints.last_saved
             folders.append(os.path.dirname(path) or os.curdir)
-        if self._run.trainer.interrupted and self._run.peers.world.is_after_training:
+        if self._run.trainer.interrupted and self._run.world.is_after_training:
             folders.append(self._run.trainer.default_root_dir)  # the script may have been about to save after `fit`
         return next(iter(folders), None)
 

@@ -70,14 +70,14 @@ class Checkpoints:
 
         Some code bypasses this. MLflow's `autolog`, for example, calls the strategy directly on the main worker alone.
         """
-        if self._run.connection is None:
+        if not self._run.is_connected:
             original(filepath, *args, **kwargs)
             return
         run, engine = self._run, self._run.engine
         if run.is_outside and run.stage is Stage.TRAINING:  # a worker that is joining leaves this to those that train
             self._lacks_newest = True
             return
-        with run.peers.world.among(run.peers.world.participants):
+        with run.world.among(run.world.participants):
             together = agree(run, self._evaluations, filepath)
             if self._is_spoilt(together):
                 _log.warning("%s is not saved, as the weights here lack training that its step counts", filepath)
@@ -103,7 +103,7 @@ class Checkpoints:
         With `is_last=False` it is an additional file, and the run's last checkpoint stays the one that it was.
         """
         before, lacks_newest = (self.written, self.last_saved), self._lacks_newest
-        with self._run.peers.world.solo(), changed(self, _together=None):
+        with self._run.world.solo(), changed(self, _together=None):
             self.write(internals.dump_checkpoint(self._run.trainer), path, None)
         self.finish()
         self._lacks_newest = lacks_newest
@@ -132,7 +132,7 @@ class Checkpoints:
         run, together = self._run, self._together
         self._lacks_newest = True
         checkpoint = stored.with_plain_settings(checkpoint)
-        if run.connection is not None and run.settings.data is None and run.sites.may_differ:
+        if run.is_connected and run.settings.data is None and run.sites.may_differ:
             checkpoint[own_state.SITES_KEY] = True
         named = renamed(path, together.name) if together else path
         # Lightning finds the checkpoint of a requeued job by its exact name, so that one gets no suffix.
@@ -157,7 +157,7 @@ class Checkpoints:
     def _write_alone(self, checkpoint: dict[str, Any], file: str, write: Callable[[], None]) -> None:
         """Write a checkpoint for which the workers have not met, if this worker is the one that writes."""
         run = self._run
-        self.written = [run.peers.mesh.members.own.endpoint.host, file] if run.connection else []
+        self.written = [run.directory.endpoint.host, file] if run.is_connected else []
         # A worker on its way to a later `fit` saves for itself, as the script may read the file.
         if self._is_in_charge_of(file) or (run.is_outside and run.stage is None and _is_missing(file)):
             write()
@@ -171,15 +171,15 @@ class Checkpoints:
     ) -> None:
         """Write the shards and then the file, with the plugin's storage `options`. All workers must call this."""
         run, record = self._run, self.catalog[file]
-        collectives, is_after_fit = run.peers.collectives, run.trainer.state.finished
+        collectives, is_after_fit = run.collectives, run.trainer.state.finished
         # All workers have met, so a worker that is lost from here on has died. The others save without it, even after
         # `fit`.
         with changed(collectives, outlive_losses=collectives.outlive_losses or is_after_fit):
             shards, make_manifest = self._write_shards(checkpoint, file, together, options)
-            outdated = self._replace_shards(file, shards) if run.is_first_of_machine else []
+            outdated = self._replace_shards(file, shards) if run.directory.is_first_of_machine else []
             names = [shard["file"] for shard in shards]
             # Other machines may get the file. A run that can resume bit for bit has the whole state in its shards.
-            if len(run.peers.world.workers) > 1:
+            if len(run.world.workers) > 1:
                 site_filter.leave_out_local_state(checkpoint)
 
             def write_file() -> None:
@@ -194,16 +194,16 @@ class Checkpoints:
                     stored.remove_shards(file, names, self._plugin)
                     raise
 
-            if self._let_one_write(file, shards[0]["worker"] if shards else run.peers.world.workers[0], write_file):
+            if self._let_one_write(file, shards[0]["worker"] if shards else run.world.workers[0], write_file):
                 self._note_on_disk(checkpoint, file)
             if run.settings.plan.may_join and is_after_fit:  # the script saves its final model
                 internals.wait_until_written(self._plugin)
-                save_on_each_machine(run.peers, file, self._step, write, self._plugin)
+                save_on_each_machine(run.connection, file, self._step, write, self._plugin)
                 own_files.remember(file)
                 record.own_copy_stamp = stamp_of(file)
         if self._is_in_charge_of(file):
             self._finish_own_file(checkpoint, file, names)
-        elif run.is_first_of_machine:
+        elif run.directory.is_first_of_machine:
             self._tasks.add(partial(stored.flush, file, names, with_file=True))
         if together.has_mean and not record.is_here and run.settings.plan.may_join:
             record.see_weights(checkpoint)
@@ -233,7 +233,7 @@ class Checkpoints:
         while True:
             if run.worker == writer:
                 write()
-            own_host = run.peers.mesh.members.own.endpoint.host
+            own_host = run.directory.endpoint.host
             locations = self.wait_for_all([own_host, "" if self.catalog.is_private else file, stamp_of(file)])
             if writer in locations:  # a collective has decided this, so all workers leave the loop together
                 break
@@ -273,7 +273,7 @@ class Checkpoints:
 
     def _is_in_charge_of(self, file: str) -> bool:
         """Whether this worker wrote the file or, if the writer is unknown or gone, is the first worker."""
-        if (writer := self.catalog[file].writer) is not None and writer in self._run.peers.world.workers:
+        if (writer := self.catalog[file].writer) is not None and writer in self._run.world.workers:
             return writer == self._run.worker
         return self._run.trainer.is_global_zero
 
@@ -288,7 +288,7 @@ class Checkpoints:
             The manifest's entries for all workers, and a function that makes the manifest, or None without shards.
         """
         run, engine = self._run, self._run.engine
-        if engine is None or "optimizer_states" not in checkpoint or not engine._settings.plan.has_shards:
+        if engine is None or "optimizer_states" not in checkpoint or not engine.plan.has_shards:
             return [], None
         if run.trainer.world_size == 1:  # a single worker's shard goes into the manifest instead of a file of its own
             only_shard = make_shard(run, self._evaluations, checkpoint, together.average)
@@ -307,7 +307,7 @@ class Checkpoints:
         except Exception as error:  # the others wait for this worker and must learn of the error
             problem = f"{type(error).__name__}: {error}"
         problems = self.wait_for_all(problem)
-        label = self._run.connection.mesh.label if self._run.connection else "worker {}".format
+        label = self._run.directory.label if self._run.is_connected else "worker {}".format
         if failed := [f"{label(other)}: {text}" for other, text in problems.items() if text]:
             with suppress(Exception):  # what has stopped the writing may stop this too
                 stored.remove_shards(file, [entry["file"]], self._plugin)
@@ -339,7 +339,7 @@ class Checkpoints:
         has_shards = run.settings.plan.has_shards  # a run with sites has none
         reports = run.gather_values([run.worker, news, [*self._removed] if has_shards else []], "save_checkpoint")
         self._removed.clear()
-        if has_shards and run.is_first_of_machine:
+        if has_shards and run.directory.is_first_of_machine:
             _, _, removed_by_first = reports[0]
             for path in map(self._files.on_this_machine, removed_by_first):
                 self._remove_shards(path, self._replace_shards(path, []))

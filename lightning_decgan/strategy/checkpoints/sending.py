@@ -17,7 +17,7 @@ import tempfile
 import time
 import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -26,7 +26,7 @@ import torch
 from lightning_decgan.compat.lightning_api import CheckpointIO, call_loading
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.protocols.objects import unpack
-from lightning_decgan.peers.protocols.transfer import Content, FileSender, Ticket, download
+from lightning_decgan.peers.protocols.transfer import Content, FileSender, Ticket
 from lightning_decgan.peers.transport.limits import TooLarge
 from lightning_decgan.strategy.checkpoints import own_files, site_filter
 from lightning_decgan.strategy.checkpoints.format import CheckpointError, damaged, is_plain, save_and_wait
@@ -34,7 +34,6 @@ from lightning_decgan.strategy.checkpoints.known_tensors import KnownTensors, Pa
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.damage import DAMAGED, is_damaged_file
 from lightning_decgan.utils.files import replaced
-from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -140,7 +139,7 @@ def _transfer(
     path: str, copy: str, run: Run, source: _Holding, takers: list[int], weights_only: bool
 ) -> Content | None:
     """Send the source's `path` to the takers' `copy`, but return what comes from another site. All must call this."""
-    mesh, is_source, is_taker = run.peers.mesh, source.worker == run.worker, run.worker in takers
+    is_source, is_taker = source.worker == run.worker, run.worker in takers
     content, own_outline = _open(path, run, weights_only) if is_source else (Content(), None)
     outline = _Outline(*_from_source(run, own_outline) or [_LOST])
     parts = [*map(Part._make, outline.parts)]
@@ -166,7 +165,7 @@ def _transfer(
     elif is_taker:
         try:
             if ticket is None:
-                raise NotSent(f"{_name(path)} stays with {mesh.label(source.worker)}: {refusal}")
+                raise NotSent(f"{_name(path)} stays with {run.directory.label(source.worker)}: {refusal}")
             content = content if outline.is_of_other_site else Content(open(copy, "w+b"))  # noqa: SIM115
             with content.at(0) as file:
                 _receive(Ticket(*ticket), outline, left_out, known, file, _name(path), run)
@@ -174,7 +173,7 @@ def _transfer(
             problem = error
     # Any worker may relay the file, so all stay until it has arrived. Only the source knows when all takers are done,
     # so only its wait has a deadline.
-    with changed(mesh, world_timeout=mesh.world_timeout if is_source else math.inf):
+    with nullcontext() if is_source else run.connection.without_deadline():
         run.gather_values(None, _WHAT)
     if problem is not None:
         raise problem
@@ -239,17 +238,14 @@ def _offer(content: Content, left_out: list[Part], what: str, run: Run, workers:
         whole, content = content, Content()
         with whole.at(0) as file, content.at(0) as rest:
             cut_out(file, left_out, rest, whole.size_bytes)
-    names = [row.name for worker, row in run.peers.mesh.view.rows.items() if worker in workers]
-    return FileSender(run.peers.mesh, content, what, names)
+    return run.connection.transfers.offer(content, what, workers)
 
 
 def _receive(
     ticket: Ticket, outline: _Outline, left_out: list[Part], known: KnownTensors, file: IO[bytes], what: str, run: Run
 ) -> None:
     """Download a file, complete it with this worker's tensors, and check that it equals the source's."""
-    mesh, received = run.peers.mesh, Content()
-    download(mesh, ticket, received, what)
-    mesh.limits.check({"from": ticket.sender}, what, ticket.size_bytes + sum(part.size_bytes for part in left_out))
+    received = run.connection.transfers.download(ticket, what, sum(part.size_bytes for part in left_out))
     with received.at(0) as rest:
         known.put_back(rest, left_out, file, outline.size_bytes)
     if digest_of(file, 0, file.tell()) != outline.digest:

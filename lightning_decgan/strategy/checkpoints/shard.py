@@ -45,6 +45,6 @@ def make_shard(
         "worker": run.worker,
         "in_file": in_file,
         "checkpoint": kept,
-        "gossip": run.engine._exchanges.state_dict(),
+        "gossip": run.engine.state_dict(),
         "data_order": run.data_order.state_dict(evaluations.state_of_training),
     }

@@ -81,7 +81,7 @@ def from_other(checkpoint: dict[str, Any], run: Run) -> dict[str, Any]:
     manifest = None if checkpoint.pop(_STAYED, None) is None else checkpoint.pop(MANIFEST_KEY, None)
     # The sender may have other declarations.
     checkpoint = _select(checkpoint, run, run.sharing.fixed(Limit.NONE), set())
-    read, run.read_own_checkpoint = run.read_own_checkpoint, dict  # later copies must not set the state back
+    read = run.take_own_checkpoint()
     saved = read() if run.sites.is_private or is_incomplete(checkpoint) else {}
     states, saved_states = checkpoint.get("callbacks", {}), saved.get("callbacks", {})
     for callback in callbacks.values():
@@ -93,7 +93,7 @@ def from_other(checkpoint: dict[str, Any], run: Run) -> dict[str, Any]:
         if name in checkpoint.get("loops", {}) and not checkpoint["loops"][name].get("state_dict"):
             checkpoint["loops"][name]["state_dict"] = loop.get("state_dict", {})  # the state of the loaders
     if is_incomplete(checkpoint):
-        with run.peers.world.solo():  # hooks that save a checkpoint may have collectives
+        with run.world.solo():  # hooks that save a checkpoint may have collectives
             own = saved or _own_entries(run)
         never_own = (*_OF_THE_TRAINER, "callbacks", MANIFEST_KEY)
         completed(checkpoint, {key: value for key, value in own.items() if key not in never_own})
@@ -124,7 +124,7 @@ def callback_state_from_other(callback: Any, state: Any, run: Run, saved: Any = 
     if saved is not None:
         return completed(state, saved) if isinstance(saved, Mapping) else saved
     try:
-        with run.peers.world.solo():
+        with run.world.solo():
             own = callback.state_dict()
     except Exception as error:  # it may need a batch first
         _log.warning("%s keeps its own state, which it cannot save yet: %r", type(callback).__name__, error)

@@ -21,7 +21,7 @@ _PATHS_OF_SAVERS = ("best_model_path", "kth_best_model_path", "last_model_path",
 
 def public_name(run: Run, path: Any) -> Any:
     """Return what other workers are told in place of a checkpoint's path."""
-    if not path or run.connection is None or not run.sites.has_own_data:
+    if not path or not run.is_connected or not run.sites.has_own_data:
         return path
     for number, saver in enumerate(_savers(run)):
         if saver.dirpath and Path(path).is_relative_to(saver.dirpath):

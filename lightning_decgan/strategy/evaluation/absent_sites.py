@@ -33,10 +33,7 @@ class AbsentSites:
         run = self._run
         if not run.is_training or not run.settings.plan.may_have_sites:
             return {}
-        mesh = run.peers.mesh
-        with mesh.changed:
-            others = {*run.peers.world.workers}.intersection(mesh.view.workers) - {run.worker}
-            heard = sorted([run.worker, *(worker for worker in others if mesh.silence(worker) < _SILENT_SECONDS)])
+        heard = sorted({run.worker, *{*run.world.workers}.intersection(run.directory.heard_within(_SILENT_SECONDS))})
         if heard != self._heard:
             self._heard = heard
             absent = self._see(heard)

@@ -13,7 +13,6 @@ from typing import NamedTuple
 from lightning_decgan.gossip.averaging.weighing import Lag
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.fit_state import Run, Stage
-from lightning_decgan.utils.temporary import changed
 
 _PART = 0.05  # the mean is cheap if it takes at most this fraction of the time since the last validation or checkpoint
 
@@ -60,7 +59,7 @@ class Means:
         self._scored_batch = None
 
     def _now(self) -> float:
-        line = self._run.peers.mesh.line
+        line = self._run.connection.line
         return time.perf_counter() if line is None else line.seconds
 
     def require(self) -> None:
@@ -73,24 +72,21 @@ class Means:
         if engine is None or is_required or run.stage is not Stage.TRAINING or not run.settings.plan.votes_on_means:
             return Vote()
         voted_batch, voted_at, is_cheap = self._last
-        now, seconds = self._now(), engine.roster.average_seconds(engine._gossiper.vector.size_bytes)
+        now, forecast = self._now(), engine.forecast_average()
         if voted_batch != run.trainer.fit_loop.total_batch_idx:
-            is_cheap = seconds <= _PART * (now - voted_at)
+            is_cheap = forecast.seconds <= _PART * (now - voted_at)
             self._last = run.trainer.fit_loop.total_batch_idx, now, is_cheap
         return Vote(
             is_cheap,
             internals.is_ending(run.trainer) or self._scored_batch == run.trainer.fit_loop.total_batch_idx,
-            engine._averager.lag,
-            len(engine.consensus.inventory.moving_averages()),
+            forecast.lag,
+            forecast.moving_averages,
         )
 
     def take(self, is_evaluated: bool) -> None:
         """Compute the mean; all workers must call this. `is_evaluated` says whether `fit` ends with the mean model."""
         run, engine = self._run, self._run.engine
         assert engine is not None
-        is_last = run.peers.world.is_after_training or (
-            run.stage is Stage.TRAINING and internals.is_ending(run.trainer)
-        )
+        is_last = run.world.is_after_training or (run.stage is Stage.TRAINING and internals.is_ending(run.trainer))
         # Shards hold each worker's own weights.
-        with changed(engine.consensus, is_for_good=is_last and is_evaluated and not run.settings.plan.has_shards):
-            engine.take_average()
+        engine.take_average(is_for_good=is_last and is_evaluated and not run.settings.plan.has_shards)

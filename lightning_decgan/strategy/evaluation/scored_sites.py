@@ -133,7 +133,7 @@ def compare_sites(strategy: Any, earlier: Marks | None) -> tuple[Change, Marks]:
 
 def _may_have_sites(strategy: Any) -> bool:
     run = getattr(strategy, "run", None)
-    return isinstance(run, Run) and run.connection is not None and run.settings.plan.may_have_sites
+    return isinstance(run, Run) and run.is_connected and run.settings.plan.may_have_sites
 
 
 def _change(earlier: Marks, present: Marks) -> Change:
@@ -202,7 +202,7 @@ class ScoredSites:
             return
         has_same_sites = _change(self._last or [[*_UNKNOWN]], present_sites(run.trainer.strategy)) is Change.NONE
         own = _Answer(self._evaluations.validators, has_same_sites, self._was_partial)
-        gathered = run.peers.collectives.gather_values("the workers of a score", own)
+        gathered = run.collectives.gather_values("the workers of a score", own)
         if run.is_outside:  # the others have evicted this worker, so it has validated alone
             for saver in self._savers():
                 internals.pass_over_step(saver, run.trainer)
@@ -239,7 +239,7 @@ class ScoredSites:
 
     def _say(self, *sentences: str) -> None:
         run = self._run
-        if run.is_first_of_command if run.settings.plan.may_join else run.is_first_of_machine:
+        if run.directory.is_first_of_command if run.settings.plan.may_join else run.directory.is_first_of_machine:
             _log.warning("%s", ". ".join(sentences))
 
     @property

@@ -12,6 +12,7 @@ from lightning_decgan.gossip.seeding.generators import get_random_state, go_on_f
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.evaluation.means import Means, Vote
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.utils.checks import check_choice
 from lightning_decgan.utils.random_state import RandomState
 from lightning_decgan.utils.temporary import changed
 
@@ -69,15 +70,23 @@ class Evaluations:
         """Return this worker's vote on whether a validation or a checkpoint gets the mean."""
         return self.means.vote(is_required=self.setting == "consensus")
 
+    def choose(self, setting: str) -> None:
+        """Change how the workers validate. Raises a ValueError unless `setting` is one of `EVALUATIONS`."""
+        check_choice("evaluate", setting, EVALUATIONS)
+        self.setting = setting
+
+    @property
+    def advice_on_means(self) -> str:
+        """How the user can have fewer means, if that is possible."""
+        return _FEWER_MEANS if self.setting == "consensus" and self._run.settings.plan.votes_on_means else ""
+
     def begin_training(self) -> None:
         """Start the timer for means, and warn if checkpoints will not hold the model that is scored."""
         run = self._run
         self.means.begin_training()
-        if self.setting == "consensus" and run.settings.plan.votes_on_means and run.engine is not None:
-            run.engine._recorder.advice_on_means = _FEWER_MEANS
-        may_have_others = run.settings.plan.may_join or len(run.peers.world.workers) > 1
+        may_have_others = run.settings.plan.may_join or len(run.world.workers) > 1
         savers = internals.savers_by_score(run.trainer)
-        if self.model == "local" and savers and may_have_others and run.peers.world.is_first:
+        if self.model == "local" and savers and may_have_others and run.world.is_first:
             _log.warning(
                 "with evaluate='local', %r is a score of each worker's own model, while a checkpoint holds their"
                 " average. To file checkpoints under their own scores, set evaluate='consensus'",
@@ -97,7 +106,7 @@ class Evaluations:
     @property
     def _place(self) -> tuple[int, int]:
         """This worker's rank among those that validate on its data, and their number. A joining worker is alone."""
-        return (0, 1) if self._run.peers.world.is_outside else self._run.sites.place
+        return (0, 1) if self._run.world.is_outside else self._run.sites.place
 
     def end_fit(self) -> None:
         """Keep the training's random state, for a checkpoint that the script saves after `fit`."""
@@ -133,7 +142,7 @@ class Evaluations:
             self.apply_mean()
         if self._follow_ranks():  # a worker was lost after this worker had taken its share of the data
             internals.validation_loop(run.trainer).reset()
-        self.validators = run.peers.world.workers
+        self.validators = run.world.workers
 
     @contextmanager
     def among(self, answered: Collection[int]) -> Iterator[None]:
@@ -141,7 +150,7 @@ class Evaluations:
 
         A worker whose script has left `fit` remains a member of the run until its process ends.
         """
-        world = self._run.peers.world
+        world = self._run.world
         with world.without(() if world.is_outside else {*world.workers} - {*answered}):
             self._run.update_members()
             yield
@@ -165,7 +174,7 @@ class Evaluations:
 
         Gathering shares instead would not reach the hooks, and would send predictions to other sites.
         """
-        world = self._run.peers.world
+        world = self._run.world
         if any(self._run.gather_values(is_for_one_device, "predict")):
             if world.is_first and len(world.workers) > 1:
                 _log.warning(
@@ -181,12 +190,12 @@ class Evaluations:
     def see_batch(self, is_first: bool) -> None:
         """Record the number of collectives so far, if this is the first batch of a validation in `fit`."""
         if is_first:
-            self._calls_before_batches = self._run.peers.collectives.count
+            self._calls_before_batches = self._run.collectives.count
 
     def see_last_batch(self) -> None:
         """Record whether the batches of a validation in `fit` have called a collective, after the last of them."""
         if not self._run.is_outside:
-            has_called = self._run.peers.collectives.count > self._calls_before_batches
+            has_called = self._run.collectives.count > self._calls_before_batches
             self.has_collectives = bool(self.has_collectives) or has_called
 
     def end(self) -> None:
@@ -205,9 +214,9 @@ class Evaluations:
     def apply_mean(self) -> None:
         """Give the model the average of all workers, unless evaluation is local. All workers must call this."""
         run, engine = self._run, self._run.engine
-        if engine is None or engine._peers.collectives.is_alone:
+        if engine is None or engine.connection.collectives.is_alone:
             return
-        if self.model == "local" and engine._settings.plan.in_rounds and engine._gossiper.may_be_late:
+        if self.model == "local" and engine.rounds_may_be_late:
             engine.settle()
             run.gather_values(None, "barrier")  # after the barrier, all workers continue with the same exchange
         elif self.model == "consensus" and not engine.consensus.is_applied:
@@ -217,7 +226,7 @@ class Evaluations:
 
     def _follow_ranks(self) -> bool:
         """Create the validation loaders for the current workers; return whether outdated ones were replaced."""
-        trainer, world = self._run.trainer, self._run.peers.world
+        trainer, world = self._run.trainer, self._run.world
         is_outdated = self._validates_as not in (None, self._place)
         if not is_outdated and not self._run.settings.plan.may_miss_batches:
             return False

@@ -47,7 +47,7 @@ class Validations:
     @contextmanager
     def agreed(self) -> Iterator[None]:
         """Meet the other workers, and validate within the block as they have agreed. All must call this."""
-        collectives, worker = self._engine._peers.collectives, self._run.worker
+        collectives, worker = self._run.collectives, self._run.worker
         loaders, batches = internals.loaders_and_batches(internals.validation_loop(self._run.trainer))
         batch_sizes = [samplers.sampler_of(loader) and samplers.batch_size_of(loader) for loader in loaders]
         evaluations = self._evaluations

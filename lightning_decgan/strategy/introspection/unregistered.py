@@ -13,12 +13,11 @@ from torch import Tensor
 from torch.nn import Module
 from torchmetrics import Metric, MetricCollection
 
+from lightning_decgan.engine.connection import Connection
 from lightning_decgan.gossip.joining.roles import is_array
 from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.gossip.sharing.policy import token_for
-from lightning_decgan.launch.exits import refuse
-from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.introspection.attributes import Attributes
 from lightning_decgan.strategy.introspection.state_transfer import StateLacking
 from lightning_decgan.utils.checksum import checksum
@@ -38,16 +37,14 @@ class UnregisteredNetworks:
         self._module, self._attributes = module, attributes
         self._at_start = _digests(self._find())
 
-    def compare_at_start(self, peers: Peers) -> None:
+    def compare_at_start(self, connection: Connection) -> None:
         """End the workers that begin together, if their networks differ. All must call this."""
-        reports = peers.collectives.gather_values("a comparison of networks", self._at_start)
+        reports = connection.collectives.gather_values("a comparison of networks", self._at_start)
         for path, weights in self._differing(reports.values()).items():
             if self._may_be_average(weights):
                 _log.warning("%s. The run goes on, as it may be a moving average", _explain(path))
-            elif peers.mesh.members.is_open:
-                refuse(_explain(path))
             else:
-                raise RuntimeError(_explain(path))
+                connection.refuse_start(_explain(path))
 
     def describe_frozen(self) -> Digests:
         """Return the digests of the networks that the training has not changed, for a joining worker."""

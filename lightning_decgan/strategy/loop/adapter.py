@@ -14,7 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from lightning_decgan.compat.lightning_api import BaseFinetuning, ModelCheckpoint, Timer, move_data_to_device
 from lightning_decgan.compat.patches import patch
-from lightning_decgan.engine.connection import refuse_to_join
+from lightning_decgan.engine.edit_notices import drop_notices
 from lightning_decgan.gossip.model.consistency import declared_texts
 from lightning_decgan.gossip.model.inventory import shadow_weights
 from lightning_decgan.gossip.optimizers.probe import held
@@ -76,7 +76,7 @@ class TrainerAdapter:
         self.attributes = Attributes(self._trainer, self._run.sharing)
         self._unregistered = UnregisteredNetworks(self._run.module, self.attributes)
         if not self._run.is_outside:
-            self._unregistered.compare_at_start(self._run.peers)
+            self._unregistered.compare_at_start(self._run.connection)
         if self._run.settings.plan.may_join:
             self.state_transfer = StateTransfer(self.attributes, self._resumed)
 
@@ -86,7 +86,7 @@ class TrainerAdapter:
         try:
             yield
         except StateLacking as error:
-            refuse_to_join(self._run.peers, f"this worker cannot join: {error}")
+            self._run.connection.refuse_to_join(f"this worker cannot join: {error}")
 
     def modules(self) -> list[Module]:
         """Return the LightningModule, followed by the moving averages that are kept outside it."""
@@ -187,8 +187,7 @@ class TrainerAdapter:
             with self.refusing_lack():
                 self._unregistered.check_joined(joining["frozen"])
         self._files.join(joining["files"])
-        # Drop the queued messages about changes that hooks made to the first worker's model: the copy includes them.
-        self._run.peers.mesh.inbox["edits"].clear()
+        drop_notices(self._run.connection)
         for callback in trainer.callbacks:
             # This is LightningCLI's callback, which would run a collective again in a later setup.
             if hasattr(callback, "save_config"):
@@ -265,7 +264,7 @@ class TrainerAdapter:
         The replay stops once their class or function names match those on the worker that has sent `program`.
         """
         trainer = self._trainer
-        with self._run.peers.world.echoing(), self.ignoring_known_parameters():
+        with self._run.world.echoing(), self.ignoring_known_parameters():
             for epoch in epochs:
                 if not self.state_transfer.differing(program["state"]["kinds"]):
                     break

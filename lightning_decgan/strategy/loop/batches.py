@@ -10,11 +10,10 @@ record, which holds their counters after the batch: it counts their step, and go
 from __future__ import annotations
 
 import math
-import time
 from typing import Any, NoReturn
 
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.engine.epoch_ends import Ends
+from lightning_decgan.engine.epoch_ends import Ends, wait_for_record
 from lightning_decgan.engine.step_counts import StepCounts
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.fit_state import Run
@@ -47,9 +46,9 @@ class Batches:
         self._run, self._engine, self._adapter = run, engine, adapter
         self._epochs, self._loaders, self._step_counts = epochs, loaders, step_counts
         self._trainer = run.trainer
-        self._mesh, self._world, self._group = engine._peers.mesh, engine._peers.world, engine.group
-        self._data_ends = Ends("fetched", engine._peers, engine.clock)
-        self._early_ends = Ends("begun", engine._peers, engine.clock, sends_records=True)
+        self._world, self._group = run.world, engine.group
+        self._data_ends = Ends("fetched", engine.connection, engine.clock)
+        self._early_ends = Ends("begun", engine.connection, engine.clock, sends_records=True)
         self.has_start_hook = has_hook(self._trainer, "on_train_batch_start")
         self._group_has_start_hook: bool | None = None  # a script may give a callback to one rank alone
         self._has_begun_step = False
@@ -103,11 +102,11 @@ class Batches:
 
     def workers_that_do_not_skip(self) -> list[int]:
         """Return the other workers that train every batch."""
-        statuses = self._mesh.statuses(self._others())
+        statuses = self._run.directory.statuses(self._others())
         return [worker for worker, status in statuses.items() if not status.get("skips")]
 
     def _others(self) -> list[int]:
-        return [worker for worker in self._world.present() if worker != self._mesh.worker]
+        return [worker for worker in self._world.present() if worker != self._run.worker]
 
     # ---- a worker that trains the batch ----
 
@@ -161,7 +160,7 @@ class Batches:
         is_step = not self._run.module.automatic_optimization or batch % trainer.accumulate_grad_batches == 0
         if self._does_group_step(is_step and is_awaited):
             engine.gossip()  # this comes first: with overlap=False the others cannot finish the batch without it
-        self._wait_for_record(batch, is_awaited)
+        wait_for_record(engine.connection, engine.clock, position, is_awaited)
         record = engine.clock.at(position)
         if record is None:  # the others are lost, or are in a collective
             record = self._adapter.batch_record()._replace(batch=batch)
@@ -173,24 +172,3 @@ class Batches:
                 callback.on_train_batch_end(trainer, self._run.module, None, None, batch - 1)
             engine.end_batch(0.0)
         raise NotTrained
-
-    def _wait_for_record(self, batch: int, is_awaited: bool) -> None:
-        """Wait until another worker has trained `batch`, or cannot do so while this one waits."""
-        mesh, engine = self._mesh, self._engine
-        # When each worker was first seen waiting in a collective. Its batch record may still be on its way then.
-        waiting_since: dict[int, float] = {}
-
-        def is_done_waiting() -> bool:
-            if engine.clock.at((self._trainer.current_epoch, batch)) is not None:
-                return True
-            for worker, what in engine._peers.collectives.awaited.items():
-                if not is_awaited:
-                    return True
-                if time.perf_counter() - waiting_since.setdefault(worker, time.perf_counter()) > mesh.members.timeout:
-                    raise RuntimeError(
-                        f"{mesh.label(worker)} called {what} in batch {batch}, but {mesh.label()} has no more data in"
-                        " this epoch. With collectives in its batches, each worker needs equally many."
-                    )
-            return not self._others()
-
-        mesh.wait(is_done_waiting, self._others, "to train on")

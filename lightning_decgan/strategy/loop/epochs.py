@@ -8,7 +8,7 @@ meet only when they have new loaders, and their samplers are left alone until a 
 
 Workers change the plan only at a meeting: a collective in which each reports its remaining samples and its pace. To
 make exactly one pass, they meet when the epoch begins, when workers or paces have changed, and before the last step, to
-redistribute the samples that slower workers have left over (`promises.py` spares them that if there are none). These
+redistribute the samples that slower workers have left over (`engine/promises.py` may spare them that). These
 meetings would cost too much if epochs are short and the run has no `max_epochs`. In that case the workers meet only
 after a change, and a slower worker may miss some of its samples until the next epoch.
 
@@ -25,13 +25,13 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from lightning_decgan.engine.core import Engine
+from lightning_decgan.engine.promises import LEAD_STEPS, Promises
 from lightning_decgan.gossip.progress.clock import BatchRecord
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import sharding
 from lightning_decgan.strategy.data.sharding import Capacity, Share
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.loop.loaders import GOLDEN, Loaders
-from lightning_decgan.strategy.loop.promises import LEAD_STEPS, Promises
 
 _MEETING = "the division of the epoch's data"
 _MEETING_STEPS = 16  # after a change, workers can meet only at every multiple of this many steps
@@ -129,7 +129,7 @@ class Epochs:
     def __init__(self, run: Run, engine: Engine, loaders: Loaders) -> None:
         self._run, self._engine, self._loaders = run, engine, loaders
         self._trainer = run.trainer
-        self._mesh, self._world = engine._peers.mesh, engine._peers.world
+        self._world = run.world
         self.plan = Plan()
         self._in_rounds = run.settings.plan.in_rounds
         self._reason = ""  # why, by this worker's observations, epochs must have a fixed length
@@ -182,11 +182,11 @@ class Epochs:
         if not plan.is_exact or not 0 < self._before_last_step - batches <= lead or len({*plan.paces.values()}) > 1:
             return False
         fits = sharding.count(self._loaders.rest) <= (plan.length - batches) * self._loaders.batch_size
-        return fits and not self._engine._pacing.skips and not self._own_reason()
+        return fits and not self._engine.pacing.skips and not self._own_reason()
 
     def _meet_before_last_step(self, batches: int) -> None:
         """Divide the samples that workers have left over, unless all have promised that they have none."""
-        plan, collectives = self.plan, self._engine._peers.collectives
+        plan, collectives = self.plan, self._run.collectives
         wait = partial(
             self._promises.wait_for_all, plan.id, plan.shares, lambda: _MEETING in collectives.awaited.values()
         )
@@ -203,7 +203,7 @@ class Epochs:
     @property
     def is_called(self) -> bool:
         """Whether another worker is waiting in a meeting that this worker can attend at its current batch."""
-        collectives, plan = self._engine._peers.collectives, self.plan
+        collectives, plan = self._run.collectives, self.plan
         batches = internals.batches_done(self._trainer)
         is_new_epoch = plan.epoch != self._trainer.current_epoch
         may_meet = is_new_epoch or (self._is_meeting_point(batches) and plan.met_after < batches)
@@ -226,7 +226,7 @@ class Epochs:
 
     def workers_with_samples(self, batches: int) -> list[int]:
         """If this worker's group has used up its shares, return the workers that have samples for the next batch."""
-        has_share = self.plan.is_exact and self._mesh.worker in self.plan.shares
+        has_share = self.plan.is_exact and self._run.worker in self.plan.shares
         if not has_share or self._has_rest or not self._engine.plan.may_skip:
             return []
         return [worker for worker in self._world.present() if self.plan.last_batches.get(worker, 0) > batches]
@@ -255,7 +255,7 @@ class Epochs:
 
     def _meet(self, group: str) -> dict[int, _Report]:
         """Exchange reports with the other workers and return them by worker; empty if only some workers have come."""
-        loaders, roster, this_worker = self._loaders, self._engine.roster, self._mesh.worker
+        loaders, roster, this_worker = self._loaders, self._engine.roster, self._run.worker
         present = self._world.present()
         report = _Report(
             present=present,
@@ -273,7 +273,7 @@ class Epochs:
             drawn=self.batches_trained * loaders.batch_size,
             has_stream=loaders.has_stream,
         )
-        gathered = self._engine._peers.collectives.gather_values(_MEETING, report, group)
+        gathered = self._run.collectives.gather_values(_MEETING, report, group)
         # A member that has just been evicted has met nobody, and must still plan what its group does.
         pairs = self._group.decide("the result of a meeting", lambda: [*gathered.items()])
         reports = {worker: _Report(*fields) for worker, fields in pairs}
@@ -307,8 +307,7 @@ class Epochs:
 
     def _guess_rest(self, worker: int) -> Share:
         """Estimate which samples another worker has left, from the last status that it published."""
-        with self._mesh.changed:
-            statuses = [row.status for row in self._mesh.members.rows.values() if row.number == worker]
+        statuses = self._run.directory.last_statuses(worker)
         taken = max((status.get("trained", 0) - self.plan.trained[worker] for status in statuses), default=0)
         _, rest = sharding.cut(self.plan.shares[worker], max(int(taken), 0))
         return rest
@@ -468,7 +467,7 @@ class Epochs:
             is_even = len({*plan.paces.values()}) == 1
             # If the data is not shuffled, a slower worker must not miss the same samples in every epoch.
             shift = 0 if plan.is_exact or is_even else int(GOLDEN * len(loaders.samplers[0].dataset)) * plan.epoch
-            share = plan.shares.get(self._mesh.worker, [])
+            share = plan.shares.get(self._run.worker, [])
             loaders.take([[[start + shift, stop + shift, step] for start, stop, step in share]], keeps_order=True)
         elif loaders.samplers and (plan.has_sites or self._run.sites.are_several):
             loaders.take([self._share_of_site(sampler) for sampler in loaders.samplers], keeps_order=True)
@@ -485,7 +484,7 @@ class Epochs:
         workers = self._run.sites.own.workers
         batch_size, size = self._loaders.batch_size, len(sampler.dataset)
         paces = [self.plan.paces.get(worker, 1.0) for worker in workers]
-        earlier_paces = paces[: workers.index(self._mesh.worker)]
+        earlier_paces = paces[: workers.index(self._run.worker)]
         start = int(size * sum(earlier_paces) / sum(paces))
         start += int(GOLDEN * size) * self.plan.epoch + self.batches_trained * batch_size
         return sharding.in_turn(int(self.plan.length) * batch_size, start=start)
@@ -506,10 +505,10 @@ class Epochs:
     def _say_passes(self) -> None:
         """Tell the user if an epoch is clearly more or less than one pass through the data."""
         plan, loaders, works = self.plan, self._loaders, self._engine.roster.works
-        if not self._counts_epochs or loaders.is_limited or math.isinf(plan.length) or self._mesh.worker not in works:
+        if not self._counts_epochs or loaders.is_limited or math.isinf(plan.length) or self._run.worker not in works:
             return
         site, pace_of = self._run.sites.own, self._engine.roster.pace_of
-        if plan.has_sites or site.workers[0] != self._mesh.worker:
+        if plan.has_sites or site.workers[0] != self._run.worker:
             return
         samples = sum(pace_of(worker) * work.samples for worker, work in works.items() if worker in site.workers)
         if self._run.sites.are_several and site.samples:
@@ -519,7 +518,7 @@ class Epochs:
             passes = samples / self._trainer.accumulate_grad_batches * plan.length / len(loaders.samplers[0].dataset)
         else:
             parts = loaders.samplers[0].num_replicas if loaders.samplers else len(works)
-            passes = samples / works[self._mesh.worker].samples / parts * plan.length / loaders.length
+            passes = samples / works[self._run.worker].samples / parts * plan.length / loaders.length
         if abs(passes - self._said_passes) > _NOTICEABLE * max(self._said_passes, 1.0):
             self._said_passes = passes
             reason = plan.reason or "the program splits the data itself"
@@ -553,7 +552,7 @@ class Epochs:
 
     def state_dict(self) -> dict[str, Any] | None:
         """Return the epoch's remaining samples for a checkpoint, or None if the batch count determines them."""
-        plan, this_worker = self.plan, self._mesh.worker
+        plan, this_worker = self.plan, self._run.worker
         is_as_told = not plan.first and plan.length == self._loaders.length and not self._engine.roster.skipping
         if not plan.is_exact or is_as_told:
             return None

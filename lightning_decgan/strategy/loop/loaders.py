@@ -55,7 +55,7 @@ class Loaders:
 
     def __init__(self, run: Run, engine: Engine) -> None:
         self._run, self._engine = run, engine
-        self._trainer, self._world = run.trainer, engine._peers.world
+        self._trainer, self._world = run.trainer, engine.connection.world
         self.length = math.inf
         self.batch_size = 0
         self.samples = 1.0
@@ -252,19 +252,20 @@ class Loaders:
 
     def _compare_first_batches(self, batch: Any) -> None:
         """Warn if another worker began with the same batch: then the data is not split, or is split by an old rank."""
-        mesh = self._engine._peers.mesh
+        directory = self._run.directory
         if self.samplers or self._fetched > _COMPARED_BATCHES or not self._engine.plan.may_miss_batches:
             return
         if self._run.sites.is_private:
             return
         if self._fetched == 1:
             tensors = [leaf for leaf in tree_leaves(batch) if isinstance(leaf, torch.Tensor) and not leaf.is_sparse]
-            mesh.tell(first_batch="".join(map(checksum, tensors[:_COMPARED_TENSORS])))
-        digests = {worker: status.get("first_batch") for worker, status in mesh.statuses(self._world.workers).items()}
-        own_digest = digests.pop(mesh.worker, None)
+            directory.publish(first_batch="".join(map(checksum, tensors[:_COMPARED_TENSORS])))
+        statuses = directory.statuses(self._world.workers)
+        digests = {worker: status.get("first_batch") for worker, status in statuses.items()}
+        own_digest = digests.pop(self._run.worker, None)
         if duplicates := [worker for worker, theirs in digests.items() if theirs and theirs == own_digest]:
             self._say(
-                f"this worker and {mesh.label(duplicates[0])} have begun with the same batch. Split the data by"
+                f"this worker and {directory.label(duplicates[0])} have begun with the same batch. Split the data by"
                 " torch.distributed.get_rank() and get_world_size(), read in train_dataloader() or in __iter__"
             )
 

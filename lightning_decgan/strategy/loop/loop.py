@@ -17,12 +17,12 @@ from typing import Any, NoReturn
 
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.engine.edit_notices import Notices
+from lightning_decgan.engine.rates import RunsRates
 from lightning_decgan.engine.step_counts import StepCounts
 from lightning_decgan.gossip.averaging.edits import Edits
 from lightning_decgan.gossip.seeding.seeds import RandomNumbers
 from lightning_decgan.launch.activity import Activity
 from lightning_decgan.peers.protocols.world import LAST, Participants
-from lightning_decgan.peers.stop import Stop
 from lightning_decgan.strategy import added_hooks, internals
 from lightning_decgan.strategy.checkpoints.own_model import OwnModel
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
@@ -36,7 +36,6 @@ from lightning_decgan.strategy.loop.epochs import Epochs
 from lightning_decgan.strategy.loop.loaders import Loaders
 from lightning_decgan.strategy.loop.newcomers import Newcomers
 from lightning_decgan.strategy.loop.pace import Pace
-from lightning_decgan.strategy.loop.rates import RunsRates
 from lightning_decgan.strategy.loop.skipping import Skipping
 from lightning_decgan.strategy.loop.timed_callbacks import TimeLimits
 from lightning_decgan.strategy.outputs.metric_sync import Logs
@@ -64,11 +63,11 @@ class Loop:
         checkpoints: Checkpoints,
     ) -> None:
         self._run, self._engine = run, engine
-        self._trainer, self._world = run.trainer, engine._peers.world
+        self._trainer, self._world = run.trainer, engine.connection.world
         self._logs, self._evaluations, self._checkpoints = logs, evaluations, checkpoints
         self._progress = self._trainer.fit_loop.epoch_loop.batch_progress
         self._may_miss_batches = engine.plan.may_miss_batches
-        self._stop = Stop(engine._peers)
+        self._stop = engine.connection.make_stop()
         self._is_stop_agreed = False
         self._time_limits = TimeLimits(self._trainer)
         self._step_counts: StepCounts | None = None  # only a step of the user's can leave out an optimizer's
@@ -346,8 +345,7 @@ class Loop:
         self._run.update_members()
         if self._notices.is_due_each_epoch:
             self.edits.open()
-        if self._engine.plan.may_skip:
-            self._engine._broadcasts.drop_older(self._engine.steps)
+        self._engine.end_epoch()
         with self._evaluations.ending_epoch():
             self._logs.end_epoch()
             original()
@@ -385,14 +383,14 @@ class Loop:
             if self._may_miss_batches:
                 self._checkpoints.bring_to_first()
         run.begin_stage(Stage.OVER)
-        engine._drift.see_end(engine.steps)
+        engine.warn_if_apart()
 
     def after_last_hooks(self) -> None:
         """Average again if the `on_train_end` hooks have changed the weights, for example to a moving average."""
-        consensus, peers = self._engine.consensus, self._engine._peers
+        consensus = self._engine.consensus
         is_changed = not consensus.is_applied or consensus.is_changed()
-        are_changed = peers.collectives.gather_values("the end", is_changed)
-        if are_changed.keys() < {*peers.world.workers}:  # a worker that was lost in the hooks may have been rank 0
+        are_changed = self._run.collectives.gather_values("the end", is_changed)
+        if are_changed.keys() < {*self._world.workers}:  # a worker that was lost in the hooks may have been rank 0
             with changed(self._run, stage=Stage.TRAINING):
                 self._run.update_members()
         if True in are_changed.values():

@@ -7,6 +7,7 @@ from typing import Any
 
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.engine.join_state import JoinStates
+from lightning_decgan.engine.rates import RunsRates
 from lightning_decgan.engine.step_counts import StepCounts
 from lightning_decgan.gossip.progress.clock import BatchRecord
 from lightning_decgan.strategy import internals
@@ -15,7 +16,6 @@ from lightning_decgan.strategy.introspection.state_transfer import JOIN_STATE_BY
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
 from lightning_decgan.strategy.loop.epochs import Epochs
 from lightning_decgan.strategy.loop.loaders import Loaders
-from lightning_decgan.strategy.loop.rates import RunsRates
 from lightning_decgan.strategy.loop.skipping import Skipping
 from lightning_decgan.strategy.loop.timed_callbacks import TimeLimits
 from lightning_decgan.strategy.traits import Traits
@@ -44,7 +44,7 @@ class Newcomers:
         self._run, self._engine, self._adapter = run, engine, adapter
         self._epochs, self._loaders, self._skipping, self._rates = epochs, loaders, skipping, rates
         self._time_limits, self._step_counts = time_limits, step_counts
-        self._trainer, self._mesh, self._world = run.trainer, engine._peers.mesh, engine._peers.world
+        self._trainer, self._world = run.trainer, run.world
         self._join_states = JoinStates(engine, self._describe)
         self._join_state: dict[str, Any] | None = None  # kept until this joining worker reaches the epoch that it names
         self._until_first_batch = ExitStack()  # holds what is undone before a joining worker's first batch
@@ -105,16 +105,7 @@ class Newcomers:
         """Wait for this worker's join state. If all others have gone meanwhile, make one from the furthest record."""
         if (join_state := self._join_states.wait()) is not None:
             return join_state
-        own_record = self._engine._joiner.own_record()
-        self._engine.clock.drop_lost_progress()
-        clock = self._engine.clock
-        furthest = BatchRecord._make(self._engine.group.decide("a look at the run", lambda: clock.furthest))
-        record = furthest if furthest.position > own_record.position else own_record
-        if record.is_last:
-            record = record._replace(epoch=record.epoch + 1, batch=0, is_last=False)
-        since = self._mesh.members.own.since
-        self._mesh.update(since=min(since, (self._mesh.session, record.epoch, 0)))
-        self._join_states.forget()
+        record = self._join_states.go_on_alone()
         return self._describe() | {"record": [*record], "is_before_hooks": False, "epochs": None}
 
     def go_to_epoch(self) -> None:

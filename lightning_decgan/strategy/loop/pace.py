@@ -16,6 +16,7 @@ from __future__ import annotations
 import math
 
 from lightning_decgan.engine.core import Engine
+from lightning_decgan.engine.rates import RunsRates
 from lightning_decgan.gossip.progress.clock import BatchRecord
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.strategy import internals
@@ -24,7 +25,6 @@ from lightning_decgan.strategy.loop.adapter import TrainerAdapter
 from lightning_decgan.strategy.loop.batches import Batches
 from lightning_decgan.strategy.loop.epochs import Epochs
 from lightning_decgan.strategy.loop.newcomers import Newcomers
-from lightning_decgan.strategy.loop.rates import RunsRates
 from lightning_decgan.strategy.loop.skipping import Skipping
 from lightning_decgan.strategy.outputs.metric_sync import Logs
 
@@ -49,7 +49,7 @@ class Pace:
         self._epochs, self._batches, self._skipping = epochs, batches, skipping
         self._rates, self._newcomers, self._logs = rates, newcomers, logs
         self._trainer = run.trainer
-        self._mesh, self._world, self._group = engine._peers.mesh, engine._peers.world, engine.group
+        self._world, self._group = run.world, engine.group
 
     def wait_for_batch(self) -> bool:
         """Return true when this worker should train the next batch, or false if it has skipped ahead instead."""
@@ -66,7 +66,7 @@ class Pace:
             if self._follow_end_of_epoch():
                 return False
             if self._group.ask("a comparison of epochs", self._has_other_epochs):
-                self._mesh.join_again("it has trained apart from the others, in epochs of another length")
+                self._engine.join_again("it has trained apart from the others, in epochs of another length")
                 continue
             self._epochs.meet_if_due(batches)
             was_furthest = self._engine.clock.furthest.position <= self._position
@@ -128,7 +128,7 @@ class Pace:
 
         def has_news() -> bool:
             # Another idle worker may have got the record first, and may already wait in a collective after the batch.
-            is_in_batch = not engine._peers.collectives.awaited.keys().isdisjoint(self._workers_to_follow())
+            is_in_batch = not engine.connection.collectives.awaited.keys().isdisjoint(self._workers_to_follow())
             is_awaited = is_in_batch or self._epochs.is_called or self._batches.is_early_end_told()
             return is_awaited or engine.clock.furthest.position > position or self._newcomers.is_waiting
 
@@ -160,7 +160,7 @@ class Pace:
         moment = (*last.position, 0)
         if self._world.moment != moment:
             self._world.enter(moment)
-        self._engine._pacing.note_progress(last.steps)
+        self._engine.pacing.note_progress(last.steps)
 
     @property
     def _position(self) -> tuple[int, int]:

@@ -37,7 +37,7 @@ class Skipping:
     def __init__(self, run: Run, engine: Engine, adapter: TrainerAdapter, epochs: Epochs) -> None:
         self._run, self._engine, self._adapter = run, engine, adapter
         self._epochs = epochs
-        self._trainer, self._world = run.trainer, engine._peers.world
+        self._trainer, self._world = run.trainer, engine.connection.world
         self._has_just_skipped = False  # after a skip, the worker trains a batch before it skips again
         self._changes: StepChanges | None = None  # None while no worker is slower
         self._has_run_hooks = True  # whether anything else than a batch has run since the last one
@@ -74,9 +74,9 @@ class Skipping:
         _, batches = position = self._position
         if self._accumulated or self._epochs.must_train(batches):
             return []
-        if self._has_just_skipped and not is_idle and not self._engine._peers.collectives.awaited:
+        if self._has_just_skipped and not is_idle and not self._run.collectives.awaited:
             return []
-        return self._engine._pacing.choose(position, self._may_skip, is_idle)
+        return self._engine.pacing.choose(position, self._may_skip, is_idle)
 
     @property
     def is_within_step(self) -> bool:
@@ -132,7 +132,6 @@ class Skipping:
             self._changes.begin()
         self._has_run_hooks = self._has_just_skipped = False
         self._step_before = self._trainer.global_step
-        engine._optimizers.stepped.clear()
         accesses.begin_batch(watches_ranks=engine.plan.may_skip)
         if self._changes is not None:
             self._savers_before = self._adapter.savers()
@@ -140,7 +139,7 @@ class Skipping:
     def end_batch(self) -> BatchRecord:
         """Return the record of the batch just trained, with what it changed and who must train it too."""
         record = self._adapter.batch_record()
-        has_stepped = self._trainer.global_step > self._step_before or bool(self._engine._optimizers.stepped)
+        has_stepped = self._trainer.global_step > self._step_before or bool(self._engine.stepped_optimizers)
         self._accumulated = 0 if has_stepped else (self._accumulated + 1) % _MOST_ACCUMULATED
         self._follow_length(record, has_stepped)
         self._has_trained = True
@@ -162,7 +161,7 @@ class Skipping:
     def _reasons_in_batch(self) -> Iterator[Reason]:
         """Yield what forbids skipping the batch just trained, apart from changes to attributes."""
         trainer, accesses = self._trainer, self._run.accesses
-        call, moment = self._engine._peers.collectives.last
+        call, moment = self._run.collectives.last
         if self._adapter.savers() != self._savers_before:
             yield _CHECKPOINT
         elif moment == self._world.moment:
@@ -171,7 +170,7 @@ class Skipping:
             yield Reason(f"they read the rank in {accesses.rank_read_in}", _TEST_STEP_FIRST)
         elif accesses.first_only_in:
             yield Reason(f"they check for rank 0 in {accesses.first_only_in}", _CALL_RARELY, is_for_first=True)
-        for optimizer in self._engine._optimizers.stepped:  # such a schedule may count the optimizer's own steps
+        for optimizer in self._engine.stepped_optimizers:  # such a schedule may count the optimizer's own steps
             if any(profile.changes_rate for profile in profiles(optimizer)):
                 yield Reason(f"{type(optimizer).__name__} changes its own learning rate", "Use a scheduler for that")
         _, _, logging_steps = internals.read_counts(trainer)

@@ -47,7 +47,7 @@ class Waiting:
     @property
     def is_worth_skipping(self) -> bool:
         """Whether this worker may skip enough steps. If not, it gets as much data and weight as the fastest."""
-        is_first = self._engine._peers.world.is_first
+        is_first = self._engine.connection.world.is_first
         recent = [*itertools.islice(reversed(self._steps), _RECENT_STEPS)]
         forced = sum(bool(_binding(reasons, is_first)) for reasons in recent)
         return forced <= max(_MOST_FORCED * len(recent), 1)
@@ -59,15 +59,16 @@ class Waiting:
         for worker, work in sorted(engine.roster.works.items(), key=lambda item: -item[1].seconds):
             if engine.roster.is_slower or not own_seconds or not is_clearly_slower(work.seconds, own_seconds, False):
                 return
-            is_first = worker == engine._peers.world.workers[0]
+            is_first = worker == engine.connection.world.workers[0]
             forced = [binding for reasons in self._steps if (binding := _binding(reasons, is_first))]
             counts = Counter(itertools.chain(*forced)).most_common(_MOST_REASONS)
             reasons = [reason for reason, count in counts if count > 1]
             cost = 1 - own_seconds * len(self._steps) / (work.seconds * max(len(forced), 1))
             if cost > _NOTICEABLE and not self._said.issuperset(reasons):
                 self._said.update(reasons)
+                label = engine.connection.directory.label(worker)
                 cause = (
-                    f"this worker waits about {cost:.0%} of its time for {engine._peers.mesh.label(worker)}, which is"
+                    f"this worker waits about {cost:.0%} of its time for {label}, which is"
                     f" slower and may not skip {len(forced)} of the last {len(self._steps)} steps: "
                     + "; ".join(reason.text for reason in reasons)
                 )

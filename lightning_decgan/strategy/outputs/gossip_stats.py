@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
-from lightning_decgan.engine.extras import list_extras
 from lightning_decgan.gossip import GossipEvent, GossipReport, GossipTotals
 from lightning_decgan.strategy.assignable import AssignableSettings
 from lightning_decgan.strategy.fit_state import Run
@@ -21,10 +20,10 @@ class Monitoring(AssignableSettings):
     @property
     def topology(self) -> Topology:
         """The topology of this run's workers. Of a group only the leader is in it."""
-        topology, peers = self.run.topology, self.run.connection
+        topology = self.run.topology
         if topology is None:
             raise RuntimeError("the topology depends on the number of workers: give the strategy to a Trainer first")
-        workers = topology.members if peers is None else peers.world.workers
+        workers = self.run.world.workers if self.run.is_connected else topology.members
         if self.run.engine is not None:
             workers = [*self.run.engine.roster.sizes(workers)]
         return topology if [*workers] == [*topology.members] else rebuild(topology, workers)
@@ -46,28 +45,27 @@ class Monitoring(AssignableSettings):
     @property
     def last_report(self) -> GossipReport | None:
         """The costs and measurements of this worker's last finished exchange."""
-        return self.run.engine._gossiper.last_report if self.run.engine else None
+        return self.run.engine.measurements.last_report if self.run.engine else None
 
     @property
     def totals(self) -> GossipTotals:
         """Sums over this worker's finished exchanges."""
-        return self.run.engine._gossiper.totals if self.run.engine else GossipTotals()
+        return self.run.engine.measurements.totals if self.run.engine else GossipTotals()
 
     @property
     def bytes_sent(self) -> int:
         """All that this process has sent to other workers: gossip, means, heartbeats and the program's own messages."""
-        peers = self.run.connection
-        return peers.mesh.bytes_sent + peers.swaps.memory.bytes_lent if peers else 0
+        return self.run.connection.bytes_sent if self.run.is_connected else 0
 
     @property
     def extras(self) -> list[str]:
         """What this run adds to plain gossip, in a few words each."""
-        return list_extras(self.run.engine) if self.run.engine else []
+        return self.run.engine.measurements.extras() if self.run.engine else []
 
     @property
     def learning_rates(self) -> dict[str, float]:
         """The learning rates of this worker's last steps with all factors, such as `{"lr-Adam": 0.002}`."""
-        return self.run.engine._optimizers.used_rates() if self.run.engine else {}
+        return self.run.engine.measurements.learning_rates() if self.run.engine else {}
 
     def log_learning_rates(self) -> None:
         """Write `learning_rates` to the Trainer's loggers, under `gossip/`."""

@@ -67,8 +67,8 @@ class Logs:
         """
         if self._logged is not None:
             self._reduced.discard(self._logged)
-            if self._run.connection is not None and self._is_monitored(self._logged):
-                reduce(self._run.peers, value, reduce_op)
+            if self._run.is_connected and self._is_monitored(self._logged):
+                reduce(self._run.connection, value, reduce_op)
                 self._run.update_members()
                 self._reduced.add(self._logged)
             elif self._is_in_step_of_all:
@@ -91,12 +91,12 @@ class Logs:
         run = self._run
         if run.stage is not Stage.TRAINING or run.settings.pace == "own" or not run.trainer.training:
             return False
-        return not run.peers.collectives.is_alone and len(run.peers.world.workers) > 1
+        return not run.collectives.is_alone and len(run.world.workers) > 1
 
     @property
     def _recent_values(self) -> RecentValues:
-        if self._recent is None or self._recent.peers is not self._run.peers:
-            self._recent = RecentValues(self._run.peers)
+        if self._recent is None or not self._recent.is_on(self._run.connection):
+            self._recent = RecentValues(self._run.connection)
         return self._recent
 
     def _reduce_when_read(self, name: str, value: Tensor, operation: Any) -> None:
@@ -108,7 +108,7 @@ class Logs:
 
     def _read(self, stored: Any) -> Any:
         """Return what the program gets for an entry of `callback_metrics`, which is a view of the logged tensor."""
-        if not isinstance(stored, Tensor) or self._run.peers.collectives.is_alone:
+        if not isinstance(stored, Tensor) or self._run.collectives.is_alone:
             return stored
         for value, logged in self._unreduced.values():
             if stored.layout == torch.strided and value.data_ptr() == stored.data_ptr():
@@ -142,14 +142,14 @@ class Logs:
             if name in metrics and _is_synced(metric) and metric.meta.name not in self._reduced
         }
         is_in_batch = internals.is_in_batch(trainer)
-        if not (operations and is_in_batch) or run.connection is None or run.peers.collectives.is_alone:
+        if not (operations and is_in_batch) or not run.is_connected or run.collectives.is_alone:
             original(metrics, step=step)
             return
         values = dict(metrics)
         if step is None and "step" not in values:  # Lightning would take these two when the row is written
             values.setdefault("epoch", trainer.current_epoch)
             step = internals.logging_step(trainer)
-        self._step_values = self._step_values or StepValues(run.peers)
+        self._step_values = self._step_values or StepValues(run.connection)
         order = internals.logging_step(trainer) if step is None else step
         self._step_values.add(order, values, operations, partial(self._write_row, original, step))
         trainer._logger_connector._logged_metrics.update(metrics)
@@ -180,7 +180,7 @@ class Logs:
                 key: [float(metric.value), float(getattr(metric, "cumulated_batch_size", 1))]
                 for key, metric in due.items()
             }
-            reports = [*self._run.peers.collectives.gather_values("self.log(sync_dist=True)", report, "any").values()]
+            reports = [*self._run.collectives.gather_values("self.log(sync_dist=True)", report, "any").values()]
             common_keys = {*reports[0]}.intersection(*reports)
             results = {}
             for key in common_keys or due:
@@ -196,7 +196,7 @@ class Logs:
         logged = internals.uncomputed_values(run.trainer, only_at_end=False)
         logs_torchmetrics = any(not value.is_tensor for _, value in logged)
         if logs_torchmetrics or (run.trainer.validating and _has_torchmetrics(run.module)):
-            run.peers.collectives.gather_values("the end of an epoch", None, "any")
+            run.collectives.gather_values("the end of an epoch", None, "any")
             run.update_members()
 
     def _due(self) -> dict[str, Any]:

@@ -75,6 +75,17 @@ class Files:
         project = self._project or self._run.trainer.default_root_dir
         return [project] if home == "/" else [project, home]
 
+    def agree_to_resume(self, path: Any, is_private: bool) -> Any:
+        """Return `path`, or if only other workers have one, a path that stands for theirs. All must call this."""
+        report = [bool(path), None] if is_private else [path and str(path), self.own_folders()]
+        for their_path, their_folders in self._run.gather_values(report, "ckpt_path"):
+            if their_path and not path:
+                if is_private or their_folders is None:  # there is no such file, so this worker is sent a copy
+                    return os.path.join(self._run.trainer.default_root_dir, "checkpoint-of-another-site")
+                # The other worker's folders are needed to translate the path for this machine.
+                path, self.folders = their_path, their_folders
+        return path
+
     # ---- who writes ----
 
     def agree(self) -> None:
@@ -88,10 +99,10 @@ class Files:
             self._project = _common_project(first, next(its for its_node, its in reports if its_node == node))
         if self._run.settings.data == "own":
             first = self._run.sites.from_first_of_machine("the folders of logs", own)
-        mesh, world = self._run.peers.mesh, self._run.peers.world
+        directory, world = self._run.directory, self._run.world
         self.folders = first["folders"]
-        self._run_name = mesh.members.own.run
-        self._view = mesh.view
+        self._run_name = directory.run_name
+        self._view = directory.view
         self._take_versions(first)
         self._logs_suffix = self.suffix if world.is_first else None
 
@@ -126,7 +137,7 @@ class Files:
         other = self._between_machines(other)
         has_begun_anew_here = self._run_name and not self.own_suffix
         inodes_before = self._folder_inodes() if has_begun_anew_here else []
-        ends_split = self._run.peers.mesh.members.own.endpoint.machine in other["other_side"]
+        ends_split = self._run.directory.endpoint.machine in other["other_side"]
         self.folders, self.split_suffix = other["folders"], "" if ends_split else other["split_suffix"]
         self._logs_suffix = None
         self._take_versions(other)
@@ -141,7 +152,7 @@ class Files:
         """Update the file names and the logging worker for the current members, and log each change as an event."""
         run, engine = self._run, self._run.engine
         assert engine is not None
-        for kind, detail in self.follow(run.peers.mesh.view, run.peers.world.is_first):
+        for kind, detail in self.follow(run.directory.view, run.world.is_first):
             engine.events.add(kind, engine.steps, run.worker, detail)
 
     def follow(self, view: View, is_first: bool) -> list[tuple[str, str]]:
@@ -166,7 +177,7 @@ class Files:
         are_back = any(machine in new_machines for _, machine in self._fell_silent.values())
         # A split cuts off the whole other side at once, but its workers may time out one after another.
         now = time.perf_counter()
-        window = _SPLIT_TIMEOUTS * self._run.peers.mesh.members.timeout
+        window = _SPLIT_TIMEOUTS * self._run.directory.timeout
         silent = {
             worker: (now, before.rows[worker].endpoint.machine)
             for worker in before.workers

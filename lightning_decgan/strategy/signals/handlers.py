@@ -15,7 +15,6 @@ from lightning_decgan.launch.description import ENDING_SIGNALS
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.signals.leaving import Leaving
 from lightning_decgan.strategy.signals.requeue import Requeue
-from lightning_decgan.utils.temporary import changed
 
 
 def wrap_signal_handlers(run: Run) -> None:
@@ -26,7 +25,7 @@ def wrap_signal_handlers(run: Run) -> None:
     """
     if threading.current_thread() is not threading.main_thread():  # no other thread may set signal handlers
         return
-    world = run.peers.world
+    world = run.world
     leaving = Leaving(run) if run.settings.plan.may_join else None
 
     def note_sigterm(handler: Callable[..., None], number: int, frame: FrameType | None) -> None:
@@ -37,7 +36,7 @@ def wrap_signal_handlers(run: Run) -> None:
             leaving.see_signal(frame)
 
     patch_signal(signal.SIGTERM, note_sigterm)
-    run.until_return.enter_context(changed(run.peers.mesh, interrupt=run.check_signal))
+    run.until_return.enter_context(run.connection.interrupted_by(run.check_signal))
     # Under `decgan run` the strategy has another environment, but Lightning's handlers follow this one.
     environment = run.trainer._accelerator_connector.cluster_environment
     if isinstance(environment, SLURMEnvironment) and environment.auto_requeue and environment.requeue_signal:

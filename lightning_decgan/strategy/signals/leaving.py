@@ -68,7 +68,7 @@ class Leaving:
             return  # the signal comes again
         # A loader process that has died while it sent a batch would be waited for without end.
         is_still_loading = was_asked and interruptions.is_within(frame, _LOADERS)
-        if has_waited_long or is_still_loading or self._run.is_outside or self._run.peers.collectives.missing:
+        if has_waited_long or is_still_loading or self._run.is_outside or self._run.collectives.missing:
             raise SIGTERMException
 
     def see_child_end(self, handler: Callable[..., None], number: int, frame: FrameType | None) -> None:

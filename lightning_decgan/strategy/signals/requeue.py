@@ -58,9 +58,9 @@ class Requeue:
         local_rank = os.environ.get("LOCAL_RANK", "0")
         with ExitStack() as stack:
             if self._is_lightnings and not run.settings.plan.may_miss_batches and run.stage is not None:
-                self._agreement = Stop(run.peers, "requeue")
+                self._agreement = run.connection.make_stop("requeue")
                 stack.callback(self._agreement.close)
-            run.peers.mesh.tell(job=self._job)
+            run.directory.publish(job=self._job)
             stack.enter_context(changed(run, before_batch=self._before_batch, may_requeue=True))
             stack.enter_context(_blocked_in_new_processes(self._number))
             signal.signal(self._number, self._see_signal)
@@ -116,7 +116,7 @@ class Requeue:
         elif self._is_first_of_job():
             fit = run.trainer.strategy.fit
             weights = fit.loop.own_model.holding_trained_weights() if fit else nullcontext()
-            with self._handling(), run.peers.world.solo(), weights:
+            with self._handling(), run.world.solo(), weights:
                 self._has_saved_alone = True
                 self._handler(self._number, None)
         elif self._agreement is None:
@@ -124,10 +124,10 @@ class Requeue:
 
     def _is_first_of_job(self) -> bool:
         """Whether this is the oldest worker of its SLURM job. A run of `decgan run` may consist of several jobs."""
-        mesh = self._run.peers.mesh
+        directory, own = self._run.directory, self._run.worker
         if not self._run.settings.plan.may_join:
-            return self._run.peers.world.workers[0] == mesh.worker
-        older = mesh.statuses([worker for worker in mesh.view.workers if worker < mesh.worker])
+            return self._run.world.workers[0] == own
+        older = directory.statuses([worker for worker in directory.view.workers if worker < own])
         return all(status.get("job") != self._job for status in older.values())
 
     @contextmanager

@@ -19,13 +19,11 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from lightning_decgan.engine.connection import refuse_to_join
+from lightning_decgan.engine.fit_results import FitResults
 from lightning_decgan.gossip.joining.unsaved import find_unsaved, load_unsaved
 from lightning_decgan.gossip.sharing.policy import Limit, SharingPolicy, is_single_number
-from lightning_decgan.gossip.workers.sites import Data, data_of
 from lightning_decgan.peers.protocols import results
 from lightning_decgan.peers.protocols.objects import pack
-from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import sending, site_filter
 from lightning_decgan.strategy.checkpoints.best_model import PATHS, redirect, savers_of
@@ -38,7 +36,6 @@ from lightning_decgan.utils.temporary import changed
 _log = logging.getLogger("lightning_decgan")
 
 _MAPPED_BYTES, _MOST_MAPPINGS = 1 << 27, 8
-_NEXT_FIT_SECONDS = 60.0  # how long a worker that has just missed a `fit` waits for the run to begin another
 
 
 class _FixedSharingPolicy(SharingPolicy):
@@ -54,8 +51,8 @@ class _FixedSharingPolicy(SharingPolicy):
 
 def keep_result(run: Run, adapter: TrainerAdapter) -> None:
     """Keep the result of the `fit` that has just ended, once on each machine."""
-    trainer, mesh = run.trainer, run.peers.mesh
-    if run.is_outside or not run.is_first_of_command:
+    trainer = run.trainer
+    if run.is_outside or not run.directory.is_first_of_command:
         return
     try:
         limit = run.sites.limit
@@ -63,7 +60,7 @@ def keep_result(run: Run, adapter: TrainerAdapter) -> None:
             limit = Limit.LIKE_DDP
         sharing = _FixedSharingPolicy(run.sharing.declarations, lambda: limit, set())
         with (
-            run.peers.world.solo(),  # hooks that save a checkpoint may have collectives
+            run.world.solo(),  # hooks that save a checkpoint may have collectives
             changed(run, fixed_sharing=sharing),
             changed(adapter.attributes, sharing=sharing),
         ):
@@ -71,8 +68,7 @@ def keep_result(run: Run, adapter: TrainerAdapter) -> None:
             checkpoints = _read_checkpoints(run, copy)
         _, logged = internals.last_logged(trainer)
         result = {
-            "work": mesh.members.own.status["work"],
-            "digests": [*data_of(mesh.members.own).digests],
+            **FitResults(run.connection).identify(),
             "copy": copy,
             "unsaved": find_unsaved(run.module, copy["state_dict"], sharing.kept_buffers(run.module)),
             "checkpoints": checkpoints,
@@ -89,7 +85,7 @@ def keep_result(run: Run, adapter: TrainerAdapter) -> None:
 
 def _keep(result: dict[str, Any], run: Run) -> None:
     """Write a result, if it fits into the space that is left for results."""
-    kept, session = run.launcher.results, run.peers.mesh.session
+    kept, session = run.launcher.results, run.connection.session
     tensors = {leaf for leaf in tree_leaves(result) if isinstance(leaf, Tensor)}
     if sum(tensor.numel() * tensor.element_size() for tensor in tensors) > kept.free_bytes:
         return
@@ -160,39 +156,25 @@ def take_result(run: Run, adapter: TrainerAdapter) -> bool:
     Raises:
         SystemExit: the run has no such result; the log says why.
     """
-    launcher, mesh = run.launcher, run.peers.mesh
-    if not run.is_outside or not is_over(mesh) or not (later := _wait_for_later_fit(run)):
+    launcher, fit_results = run.launcher, FitResults(run.connection)
+    if not run.is_outside or not fit_results.wait_for_later_fit():
         return False
     _log.info("the run has finished this fit and is in a later one, so this worker copies the finished model")
     try:
-        result = results.fetch(mesh)
+        result = fit_results.fetch()
     except pickle.UnpicklingError:
         _refuse(run, "its checkpoint holds Python objects. Let state_dict and on_save_checkpoint give plain values")
     if result is None:
         _refuse(run, f"no machine has sent its model (each keeps {results.MOST_BYTES / 1e9:g} GB of such models)")
-    digests = [*data_of(mesh.members.own).digests]
-    has_later_data = digests and digests != result["digests"] and any(digests == [*data.digests] for data in later)
-    if result["work"] != mesh.members.own.status["work"] or has_later_data:
+    if not fit_results.is_of_this_fit(result):
         _refuse(run, "it had another model, other settings or other data. All scripts must make the same calls of fit")
     with suppress(OSError, RuntimeError):  # the disk may be full
         _keep(result, run)  # for later machines, and before this one's own buffers complete it
-    _load(result, run, adapter, os.path.join(launcher.journal.folder, f"fit-{mesh.session}-of-worker-{mesh.worker}"))
-    mesh.tell(data=[*Data(setting=run.settings.data)])  # beside a later fit's data, this one's looks like another site
+    folder = os.path.join(launcher.journal.folder, f"fit-{run.connection.session}-of-worker-{run.worker}")
+    _load(result, run, adapter, folder)
+    fit_results.withdraw_data()
     launcher.restart.note_begin()  # after a death, a checkpoint of the next fit must not be taken for this one's
     return True
-
-
-def _wait_for_later_fit(run: Run) -> list[Data]:
-    """Return the data of the workers that are in a later `fit`; nothing if the run does not begin one soon."""
-    mesh = run.peers.mesh
-
-    def later() -> list[Data]:
-        rows = (row for row in mesh.members.living if row.number in mesh.view.workers)
-        return [data_of(row) for row in rows if data_of(row).session > max(mesh.session, row.status.get("over", 0))]
-
-    with mesh.changed:
-        mesh.changed.wait_for(lambda: later() or not mesh.view.workers, _NEXT_FIT_SECONDS)
-        return later()
 
 
 def _load(result: dict[str, Any], run: Run, adapter: TrainerAdapter, folder: str) -> None:
@@ -219,4 +201,5 @@ def _load(result: dict[str, Any], run: Run, adapter: TrainerAdapter, folder: str
 
 
 def _refuse(run: Run, why: str) -> NoReturn:
-    refuse_to_join(run.peers, f"the run is in a later fit, and this worker cannot pass over the finished one: {why}")
+    reason = f"the run is in a later fit, and this worker cannot pass over the finished one: {why}"
+    run.connection.refuse_to_join(reason)

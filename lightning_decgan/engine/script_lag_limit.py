@@ -10,9 +10,9 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
+from lightning_decgan.engine.connection import Connection
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.protocols.world import LAST
-from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.dispatcher import Message
 
 LEAD_STEPS = 4
@@ -27,12 +27,12 @@ _Position = tuple[int, ...]  # the session, the collectives in it, and the steps
 class ScriptLagLimit:
     """Reports this worker's steps to all others, and waits for those that are behind."""
 
-    def __init__(self, peers: Peers) -> None:
-        self._mesh, self._world, self._collectives = peers.mesh, peers.world, peers.collectives
+    def __init__(self, connection: Connection) -> None:
+        self._mesh, self._world, self._collectives = connection._mesh, connection.world, connection.collectives
         self._own: _Position = ()
         self._heard: dict[int, _Position] = {}
         self._reported_at = 0.0
-        peers.mesh.on("stepped", self._hear)
+        self._mesh.on("stepped", self._hear)
 
     def step(self) -> None:
         """Count a step, and wait until the next one may begin. Raises WorkerLost if a worker is gone."""

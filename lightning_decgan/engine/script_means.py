@@ -13,7 +13,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
 
 import numpy as np
@@ -56,16 +56,12 @@ class _Call(NamedTuple):
 
 
 class ScriptMeans:
-    """One worker's part in these means.
-
-    Attributes:
-        has_ended: whether the script has ended on this worker, which then comes to any mean at once.
-    """
+    """One worker's part in these means."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine, self._consensus = engine, engine.consensus
         self._mesh, self._collectives = engine._peers.mesh, engine._peers.collectives
-        self.has_ended = self._is_busy = self._is_closed = self._is_between_steps = False
+        self._has_ended = self._is_busy = self._is_closed = self._is_between_steps = False
         self._thread, self._pid = threading.current_thread(), os.getpid()
         self._has_turn: threading.Thread | None = None
         self._counted, self._means = _Position(self._collectives.meetings), 0
@@ -74,12 +70,18 @@ class ScriptMeans:
         self._latest: dict[str, Tensor] | None = None  # the mean, as long as no training has followed it
         self._is_decided = False  # whether `apply` has done its work since the last training
         self._mesh.on(_CALL, self._hear)
-        self._mesh.errand = self._errand
+        self._until_closed = ExitStack()
+        self._until_closed.enter_context(changed(self._mesh, errand=self._errand))
+
+    def end_script(self) -> None:
+        """Come to any mean at once from now on, because the script has ended on this worker."""
+        self._has_ended = True
 
     def close(self) -> None:
         """Come to no more means."""
         with self._turn():
-            self._mesh.errand, self._is_closed = lambda: None, True
+            self._until_closed.close()
+            self._is_closed = True
 
     @contextmanager
     def _turn(self) -> Iterator[None]:
@@ -217,7 +219,7 @@ class ScriptMeans:
             return [*filter(None, [self._call]), *map(_Call.of, self._followers)]
 
     def _is_called(self) -> bool:
-        return any(self.has_ended or call.position <= self._position for call in self._open_calls())
+        return any(self._has_ended or call.position <= self._position for call in self._open_calls())
 
     def _come_if_called(self) -> None:
         with self._turn():
@@ -241,7 +243,7 @@ class ScriptMeans:
         if self._latest is None:
             return
         asking = [
-            message for message in self._followers if self.has_ended or _Call.of(message).position <= self._position
+            message for message in self._followers if self._has_ended or _Call.of(message).position <= self._position
         ]
         self._followers = [message for message in self._followers if all(message is not each for each in asking)]
         if asking:  # packing a model takes too long for the thread that sends heartbeats
