@@ -12,7 +12,7 @@ baselines  The same GAN on four machines. Each method tries two rates on the fas
            its first seed has the better score after `_CHOSEN_AT_SECONDS`. The target is the worse of gossip's last
            score and that of its best rival.
 adam       Two GANs with Adam, after as many steps as one machine.
-worth      The transformers and a fine-tuning, whose learning rate falls to zero. Machines are worth 2 if one machine
+worth      A fine-tuning with slow momentum, whose learning rate falls to zero. Machines are worth 2 if one machine
            needs twice their time for the same loss, in a run that is planned for that length.
 """
 
@@ -152,36 +152,20 @@ def adam(run: Run) -> str:
 
 def worth(run: Run) -> str:
     """Return the table of what machines are worth."""
-    plain = "--no-slow-momentum"
-    forms = [(GOSSIP, 4, SLOW, ""), (GOSSIP, 16, SLOW, ""), (GOSSIP, 4, 1.0, ""), (GOSSIP, 16, 1.0, "")]
-    forms += [(GOSSIP, 4, SLOW, plain), (GOSSIP, 16, SLOW, plain), (DDP, 4, SLOW, ""), (DDP, 16, SLOW, "")]
-    studies = (  # each with its steps, its rate, its seeds, how many times as long one machine trains, and its forms
-        ("transformer", 3000, 1.5e-3, (1, 2), (1, 2, 4, 10), forms),
-        ("wide transformer", 3000, 1.5e-3, (1,), (1, 2, 4, 10), [each for each in forms if each[1:3] == (16, SLOW)]),
-        ("fine-tuning", 800, 3e-3, (1,), (1, 2), [(GOSSIP, 2, SLOW, ""), (DDP, 2, SLOW, "")]),
-    )
-    rows = []
-    for task, steps, rate, seeds, lengths, its_forms in studies:
-        if not (
-            alone := run([case(task, SINGLE, 1, times * steps, rate, seed) for times in lengths for seed in seeds])
-        ):
-            continue
-        losses = [statistics.fmean(each["curve"][-1][2] for each in same) for same in group(alone, "steps").values()]
-        rows += [
-            [task, SINGLE, "1", "", f"{loss:.3f}", *[str(times)] * 2]
-            for times, loss in zip(lengths, losses, strict=True)
-        ]
-        for method, workers, bits, options in its_forms:
-            if not (results := run([case(task, method, workers, steps, rate, seed, bits, options) for seed in seeds])):
-                continue
-            _, seconds, loss = np.mean([each["curve"][-1] for each in results], axis=0)
-            in_steps = math.exp(np.interp(-loss, np.negative(losses), np.log(lengths)))
-            bound = "under " if loss > losses[0] else "over " if loss < losses[-1] else ""
-            in_time = in_steps * steps * TASKS[task].step_ms / 1e3 / seconds
-            score = mean_and_range([each["curve"][-1][2] for each in results], 3)
-            rows.append([task, f"{method} {options}", str(workers), f"{bits:g}", score])
-            rows[-1] += [f"{bound}{in_steps:.2f}", f"{bound}{in_time:.2f}"]
-    return markdown_table(["task", "method", "machines", "bits", "loss", "worth in steps", "in whole time"], rows)
+    task, steps, rate, lengths = "fine-tuning", 800, 3e-3, (1, 2)  # one machine trains that many times as long
+    losses = [each["curve"][-1][2] for each in run([case(task, SINGLE, 1, n * steps, rate, 1) for n in lengths])]
+    heading = ["task", "method", "machines", "bits", "loss", "worth in steps", "in whole time"]
+    if len(losses) < len(lengths):
+        return markdown_table(heading, [])
+    rows = [[task, SINGLE, "1", "", f"{loss:.3f}", str(n), str(n)] for n, loss in zip(lengths, losses, strict=True)]
+    for result in run([case(task, method, 2, steps, rate, 1) for method in (GOSSIP, DDP)]):
+        _, seconds, loss = result["curve"][-1]
+        in_steps = math.exp(np.interp(-loss, np.negative(losses), np.log(lengths)))
+        bound = "under " if loss > losses[0] else "over " if loss < losses[-1] else ""
+        in_time = in_steps * steps * TASKS[task].step_ms / 1e3 / seconds
+        method = "gossip with slow momentum" if result["method"] == GOSSIP else DDP
+        rows.append([task, method, "2", f"{SLOW:g}", f"{loss:.3f}", f"{bound}{in_steps:.2f}", f"{bound}{in_time:.2f}"])
+    return markdown_table(heading, rows)
 
 
 STUDIES = {"speed-up": speed_up, "baselines": baselines, "adam": adam, "worth": worth}

@@ -31,8 +31,6 @@ TASKS = {
     "GAN with SOAP": Task(0.56e6, 250, 12.5, ""),
     "GAN with Adam": Task(0.56e6, 250, 12.5, "optim=oadam"),
     "tutorial's GAN": Task(0.48e6, 250, 12.5, "", "tutorial_script.py"),
-    "transformer": Task(34e3, 100, 25, "--width 48", "letters_script.py", "score"),
-    "wide transformer": Task(214e3, 100, 25, "--width 128", "letters_script.py", "score"),
     "fine-tuning": Task(11.2e6, 400, 25, "", "fine_tuning_script.py", "score"),
 }
 

@@ -83,14 +83,3 @@ def make_optimizer(parameters: Iterable[Tensor], rate: float) -> torch.optim.Opt
 def schedule(step: int, steps: int = STEPS) -> float:
     """Return the factor on the learning rate: it warms up, and falls to zero in the second half of the run."""
     return max(0.0, min(1.0, (step + 1) / WARMUP_STEPS, 2 * (1 - step / steps)))
-
-
-class Transformer(nn.Module):
-    """One worker's model. Calling it on a batch gives the loss."""
-
-    def __init__(self, width: int = WIDTH) -> None:
-        super().__init__()
-        self.weights = nn.ParameterList(initial_weights(width))
-
-    def forward(self, batch: Tensor) -> Tensor:
-        return loss([tensor[None] for tensor in self.weights], batch[None])
