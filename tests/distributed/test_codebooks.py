@@ -93,7 +93,7 @@ def count_collectives(settings):
         wrapped(points(64)[None])
         optimizer.step()
         history.append(state_of(module[1]))
-        calls.add(fabric.strategy._peers.collectives.last)
+        calls.add(fabric.strategy._connection.collectives.last)
     fabric.strategy._end()
     return {"history": history, "batches_with_collectives": len(calls)}
 

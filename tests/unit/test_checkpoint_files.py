@@ -56,7 +56,7 @@ def save_as_one_of_two(worker: int, path: Path, other: Callable[[], list[Any] | 
     def meet(own: list[Any], what: str) -> list[Any]:
         return sorted(filter(None, [own, other()]))
 
-    run = MagicMock(worker=worker, connection=None, is_training=False, gather_values=meet)
+    run = MagicMock(worker=worker, is_connected=False, is_training=False, gather_values=meet)
     run.trainer.configure_mock(world_size=2, is_global_zero=False)
     run.trainer.strategy.checkpoint_io = plugin or WholeFiles()
     checkpoints: Any = Checkpoints(run, SimpleNamespace(place=str, on_this_machine=str), MagicMock())
