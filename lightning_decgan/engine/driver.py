@@ -6,7 +6,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from lightning_decgan.engine import pending_passes
@@ -159,11 +158,3 @@ def can_be_joined(connection: Connection) -> bool:
 
     mesh.wait(lambda: statuses() or not mesh.view.workers, list, "to begin their loop")
     return any(status.get("reads_progress") for status in statuses())
-
-
-def hidden_from_autograd(parameters: Iterable[Tensor]) -> ExitStack:
-    """Return a context manager within which autograd does not see that these parameters change."""
-    stack = ExitStack()
-    for parameter in parameters:
-        stack.enter_context(torch.autograd._unsafe_preserve_version_counter(parameter))
-    return stack

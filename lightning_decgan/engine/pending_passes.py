@@ -21,7 +21,6 @@ from torch.nn import Module, Parameter
 from torch.nn.parallel.distributed import _find_tensors
 from torch.optim import Optimizer
 
-from lightning_decgan.engine.driver import hidden_from_autograd
 from lightning_decgan.gossip.optimizers.probe import held
 
 _pending = WeakSet["_Pass"]()  # only the graph of a pass keeps it alive
@@ -92,3 +91,11 @@ def keeping_weights(tensors: Iterable[Tensor]) -> ExitStack:
         if needing or not isinstance(tensor, Parameter):
             hidden.append(tensor)
     return hidden_from_autograd(hidden)
+
+
+def hidden_from_autograd(parameters: Iterable[Tensor]) -> ExitStack:
+    """Return a context manager within which autograd does not see that these parameters change."""
+    stack = ExitStack()
+    for parameter in parameters:
+        stack.enter_context(torch.autograd._unsafe_preserve_version_counter(parameter))
+    return stack

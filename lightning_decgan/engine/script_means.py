@@ -20,7 +20,7 @@ import numpy as np
 from torch import Tensor
 
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.engine.driver import hidden_from_autograd
+from lightning_decgan.engine.pending_passes import hidden_from_autograd
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.transport.dispatcher import Message
