@@ -59,7 +59,7 @@ def run_isolated[Result](function: Callable[[], Result]) -> Result:
         finally:
             os.close(writer)
         try:
-            return pickle.load(answers)  # type: ignore[no-any-return]  # noqa: S301  # it comes from our own fork
+            return pickle.load(answers)  # noqa: S301  # it comes from our own fork
         except (EOFError, pickle.UnpicklingError):
             raise ChildProcessError("the trial has crashed, written to shared memory or taken too long") from None
         finally:

@@ -35,7 +35,7 @@ class OwnClipping:
         self._hook: RemovableHandle | None = None
         self._raw_norm: Tensor | None = None  # after the last backward pass
         # The two norms of the last gradient that the program has shortened, and their ratio where it does not clip.
-        self._known = torch.tensor([0.0, 0.0, 1.0])
+        self._known = torch.tensor([0.0, 0.0, 1.0], device="cpu")
 
     @torch.compiler.disable
     @torch.no_grad()
@@ -95,7 +95,7 @@ class OwnClipping:
 
     def load_state_dict(self, state: Mapping[str, Any], parameters: Sequence[Tensor]) -> None:
         """Restore `state_dict`, and follow the next backward pass already."""
-        self._known = torch.tensor(state["known"])
+        self._known = torch.tensor(state["known"], device="cpu")
         self._parameters = parameters
         self._hook_on(next((each for each in parameters if each.requires_grad), None))
 

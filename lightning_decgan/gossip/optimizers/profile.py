@@ -199,9 +199,9 @@ def _judge_safely(optimizer: Optimizer, parameter: Tensor) -> OptimizerProfile:
 
 def _judge_in_a_fork(optimizer: Optimizer, parameter: Tensor) -> OptimizerProfile:
     if not parameter.is_cpu:  # a fork cannot read a GPU's memory, so it gets a copy on the CPU
+        weights = torch.ones(_dummy_shape(parameter), device=CPU)
         try:
-            with torch.device(CPU):
-                probe = Probe(optimizer, parameter, torch.ones(_dummy_shape(parameter)), "group and state")
+            probe = Probe(optimizer, parameter, weights, "group and state")
         except (RuntimeError, TypeError) as error:  # the state may hold tensors of any class
             raise ChildProcessError(f"it cannot be copied to the CPU: {error!s:.100}") from error
         optimizer, parameter = probe.optimizer, probe.weight
