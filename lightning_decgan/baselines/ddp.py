@@ -20,9 +20,6 @@ from lightning_decgan.utils.checks import check_integer
 class DDP(DDPStrategy):
     """Lightning's `DDPStrategy`, which also counts its bytes, and registers communication hooks on a CPU too.
 
-    On an emulated network no collective is delayed, because DDP learns the same on any network. Its time is added to
-    the emulated clock instead. A collective in a backward pass overlaps with the rest of that pass.
-
     Args:
         workers_per_device: how many workers share each device of the Trainer. They then communicate over gloo.
         **settings: the arguments of `DDPStrategy`.

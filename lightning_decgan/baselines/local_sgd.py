@@ -29,13 +29,10 @@ class LocalSGD(Unwrapped):
 
     The workers' changes since the last outer step travel in 16 bits. An outer SGD with Nesterov momentum takes their
     mean as its gradient. With the defaults that gives the plain mean, and with `outer_lr=0.7, outer_momentum=0.9` it is
-    DiLoCo. A parameter takes part from the step at which it is in an optimizer and requires a gradient.
+    DiLoCo.
 
-    Between two outer steps, a validation and the end of training get the plain mean of the workers' weights. After a
-    validation each worker goes on with its own, so validations do not change what is learned.
-
-    Buffers and optimizers stay with each worker. A resumed run begins without outer momentum. Only the means count as
-    traffic: Lightning's broadcast before each batch is no part of the method.
+    A validation and the end of training get the plain mean of the workers' weights, and validations do not change what
+    is learned. Buffers and optimizers stay with each worker. A resumed run begins without outer momentum.
 
     Args:
         every: the steps from one outer step to the next. `None` means 50, or on an emulated network as many more as
@@ -44,8 +41,7 @@ class LocalSGD(Unwrapped):
         outer_momentum: its momentum.
         **settings: the arguments of `DDP`.
 
-    Source: Stich, "Local SGD Converges Fast and Communicates Little", ICLR 2019 (arXiv:1805.09767); Douillard et al.,
-    "DiLoCo: Distributed Low-Communication Training of Language Models", 2023 (arXiv:2311.08105).
+    Source: Stich, ICLR 2019 (arXiv:1805.09767); Douillard et al., 2023 (arXiv:2311.08105).
     """
 
     def __init__(

@@ -33,13 +33,6 @@ class OuterNesterov:
     Args:
         lr: the outer learning rate, in (0, 2).
         momentum: the outer momentum, in [0, 1).
-
-    Raises:
-        TypeError, ValueError: a value is out of its range.
-
-    Example:
-        >>> OuterNesterov(lr=0.7)
-        OuterNesterov(lr=0.7, momentum=0.5)
     """
 
     lr: float = 0.7

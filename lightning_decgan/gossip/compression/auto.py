@@ -43,31 +43,13 @@ class Auto:
 
     The rounding error remains in `s - z`, and is sent later. The point starts at the run's initial weights, so a new
     link needs no copy of the model. While the point is far from both workers, d is mostly rounding error, and the
-    factor damps it. Each message has a checksum of its part of the point; if the two checksums differ, that part is
-    reset to zero. The point takes two bytes a number for each neighbour, in main memory. If the link could carry the
-    exact numbers four times over, they are sent exactly and no point is needed. A worker keeps points for 8 links, or
-    for as many as fit into 256 MB if that is more; its other links carry smaller fragments, exactly.
-
-    Every message says how many bytes and blocks its sender requests, and the next message follows the smaller request.
-    The number of blocks is limited so that processing them takes about 20 ms of one core, however large the model is,
-    or a third of a step if training leaves the core idle. On a GPU a message holds up to half of a large model, and an
-    exchange spans several steps if they are short. As all this depends on the network, the same seed may give a
-    different result.
+    factor damps it. A worker keeps points for 8 links, or for as many as fit into 256 MB if that is more; its other
+    links carry smaller fragments, exactly. As messages depend on the network, a seed may give a different result.
 
     Args:
-        max_mbit: the average bandwidth, in Mbit/s, that this worker's gossip may use to send and to receive. It may
-            differ between workers. Messages between the workers of one machine do not count.
+        max_mbit: as for the strategy.
 
-    Raises:
-        TypeError, ValueError: `max_mbit` is not a positive number.
-
-    Example:
-        >>> vector = FlatVector([("weight", torch.zeros(1000, 1000))])
-        >>> Auto().codec(vector, edge=(0, 1), worker=0, seed=0).message_bytes  # until the link is measured
-        8564
-
-    Source: of this package. The public point is from Koloskova, Stich, Jaggi, "Decentralized Stochastic Optimization
-    and Gossip Algorithms with Compressed Communication", ICML 2019 (arXiv:1902.00340).
+    Source: the public point is from Koloskova et al., ICML 2019 (arXiv:1902.00340).
     """
 
     max_mbit: float | None = field(default=None, repr=False)

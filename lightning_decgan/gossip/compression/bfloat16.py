@@ -16,15 +16,7 @@ from lightning_decgan.peers.protocols.all_reduce import squared_norm
 class BFloat16:
     """Send every number as a bfloat16: half the bytes of float32.
 
-        difference = bfloat16(s_neighbor) - bfloat16(s_own)
-
-    subtracted in the dtype of the parameters. Workers agree up to the rounding: they may stay 2^-7 of a parameter
-    apart. Use `Int8` where that is too coarse. Parameters in 16 bits are sent as they are.
-
-    Example:
-        >>> vector = FlatVector([("weight", torch.zeros(1000))])
-        >>> BFloat16().codec(vector, edge=(0, 1), worker=0, seed=0).message_bytes
-        2000
+    Workers may stay 2^-7 of a parameter apart. Use `Int8` where that is too coarse.
     """
 
     def codec(self, vector: FlatVector, edge: tuple[int, int], worker: int, seed: int) -> Codec:

@@ -11,14 +11,7 @@ from lightning_decgan.gossip.tensors.vector import FlatVector
 
 @dataclass(frozen=True)
 class Exact:
-    """Send the whole model in full precision, also where that takes longer than a step. Such a run is repeatable.
-
-    Example:
-        >>> import torch
-        >>> vector = FlatVector([("weight", torch.zeros(1000))])
-        >>> Exact().codec(vector, edge=(0, 1), worker=0, seed=0).message_bytes
-        4000
-    """
+    """Send the whole model in full precision, also where that takes longer than a step. Such a run is repeatable."""
 
     def codec(self, vector: FlatVector, edge: tuple[int, int], worker: int, seed: int) -> Codec:
         """Make the codec of one end of an edge. An exchange does without it, and sends the snapshot's bytes."""

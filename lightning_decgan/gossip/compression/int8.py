@@ -38,22 +38,12 @@ class Int8:
         replica += scale * codes
         difference = replica_neighbor - replica_own
 
-    A rounding error is part of the next change, so nothing is lost for good. Replicas start at zero: the first rounds
-    send the parameters themselves, and each round cuts the error to 1/127. Replicas cost two model copies per edge.
+    A rounding error is part of the next change. Replicas take two copies of the model for each neighbour.
 
     Args:
         block: how many numbers share a scale, from 1 to 16384.
 
-    Raises:
-        TypeError, ValueError: `block` is not an integer in that range.
-
-    Example:
-        >>> vector = FlatVector([("weight", torch.zeros(1024))])
-        >>> Int8().codec(vector, edge=(0, 1), worker=0, seed=0).message_bytes  # 1024 codes and 4 scales
-        1040
-
-    Source: Koloskova, Stich, Jaggi, "Decentralized Stochastic Optimization and Gossip Algorithms with Compressed
-    Communication", ICML 2019 (arXiv:1902.00340), Algorithm 1 with step size 1.
+    Source: Koloskova et al., ICML 2019 (arXiv:1902.00340), Algorithm 1 with step size 1.
     """
 
     block: int = 256

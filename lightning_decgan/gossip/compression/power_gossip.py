@@ -24,25 +24,15 @@ class PowerGossip:
         right step:  both send S Q,     so both know P = D Q;     D is about P Q^T;   orth(P) is used next
         left step:   both send S^T P,   so both know Q = D^T P;   D is about P Q^T;   orth(Q) is used next
 
-    P and Q have `rank` columns. Steps alternate and continue from round to round, so directions follow a difference
-    that changes slowly. A round adds the approximation of its step, which is a projection of D and never larger.
+    The steps alternate from round to round, so the directions follow a difference that changes slowly.
 
-    Vectors and small matrices are sent as they are. Both ends compute directions from the same bits; processors of
-    different kinds may round them differently, and then the mean moves by as much.
+    Vectors and small matrices are sent as they are. Processors of different kinds may round the directions differently,
+    and then the mean moves by as much.
 
     Args:
         rank: the number of columns of P and Q.
 
-    Raises:
-        TypeError, ValueError: the rank is not a positive integer.
-
-    Example:
-        >>> vector = FlatVector([("weight", torch.zeros(200, 100)), ("bias", torch.zeros(200))])
-        >>> PowerGossip(rank=1).codec(vector, edge=(0, 1), worker=0, seed=0).message_bytes  # of 80,800
-        1600
-
-    Source: Vogels, Karimireddy, Jaggi, "PowerGossip: Practical Low-Rank Communication Compression in Decentralized
-    Deep Learning", NeurIPS 2020 (arXiv:2008.01425), Algorithm 1.
+    Source: Vogels et al., NeurIPS 2020 (arXiv:2008.01425), Algorithm 1.
     """
 
     rank: int = 1

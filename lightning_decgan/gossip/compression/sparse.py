@@ -56,28 +56,14 @@ class Sparse:
         difference = 1.25 (q_neighbor - q_own)
         z += (q_own + q_neighbor) / 2
 
-    What is not sent remains in e, so nothing is lost for good. The first swap of two workers carries everything as
-    bfloat16, and z begins as the mean of the two. Every message names the z that it belongs to. If the two differ, as
-    after a fault of the hardware, the next swap is a first one again.
-
-    The point takes as much memory as the parameters in float32, for each neighbour, and follows a worker only while the
-    two swap. So choose a topology whose workers have few neighbours and keep them, as the default does.
+    What is not sent remains in e. The first swap of two workers carries everything as bfloat16. The point takes one
+    copy of the parameters for each neighbour, so choose a topology whose workers have few neighbours and keep them.
 
     Args:
         share: the size of a message as a fraction of the parameters' size, in (0, 1). A message never has fewer than
             512 bytes, nor fewer coordinates than there are tensors.
 
-    Raises:
-        TypeError, ValueError: the share is out of range.
-
-    Example:
-        >>> vector = FlatVector([("weight", torch.zeros(1000, 1000))])
-        >>> codec = Sparse().codec(vector, edge=(0, 1), worker=0, seed=0)
-        >>> codec.message_bytes  # the first
-        2000016
-
-    Source: of this package. That an error is kept and sent later is from Stich, Cordonnier, Jaggi, "Sparsified SGD with
-    Memory", NeurIPS 2018 (arXiv:1809.07599).
+    Source: sending the error later is from Stich et al., NeurIPS 2018 (arXiv:1809.07599).
     """
 
     share: float = 1 / 270
