@@ -21,10 +21,7 @@ class Node:
 
     Creating a node connects this process to the other workers, and gives the module the first worker's weights. If the
     run has already begun, the node loads the weights, optimizers and schedulers of a running worker. Afterwards
-    `torch.distributed` works. Workers with equal seeds draw alike, as for a split of the data, until a `DataLoader`
-    shuffles or the first step ends; from then on each draws its own random numbers. With `pace="own"` a slower worker
-    skips steps that faster ones have done, provided that the loop counts its steps with `progress`; otherwise all
-    workers wait for the slower one.
+    `torch.distributed` works.
 
     Args:
         module: the model to train; for a GAN, a `ModuleList` of both networks.
@@ -33,11 +30,9 @@ class Node:
         **settings: arguments of `DecentralizedGossipStrategy`: `pace`, `topology`, `compression`, `gossip_every`,
             `outer`, `rounds`, `overlap`, `max_delay`, `buffers`, `seed`, `timeout`, `world_timeout`, `on_failure`,
             `min_workers`, `max_mbit`, `lr_scale`, `slow_momentum`, `data`, `site_weight`, `site_per_worker`,
-            `site_correction`, `shared_attributes`, `own_attributes`, `group_devices`. A node does not see your data:
-            with `data="own"` all sites have equal weight, unless each passes its number of samples as `site_weight`.
+            `site_correction`, `shared_attributes`, `own_attributes`, `group_devices`.
 
     Raises:
-        ValueError, TypeError: a setting is not valid.
         PeerError: from any method, if this worker has been evicted for good, or the run has ended without it.
 
     Example:

@@ -81,24 +81,14 @@ if TYPE_CHECKING:
 class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     r"""Trains any LightningModule by gossip: machines average their parameters with neighbours, and send no gradients.
 
-    Every worker has its own copy of the model and its own shard of the data. After a batch, worker i swaps a snapshot
-    of its parameters with its neighbours and moves towards theirs, :math:`x_i \leftarrow \sum_j W_{ij} x_j`, where W is
-    a doubly stochastic mixing matrix. With the optimizers of `lightning_decgan.optim` this is decentralized parallel
-    optimistic stochastic gradient (DPOSG), the algorithm of the paper cited below; with any other it is decentralized
-    SGD. Workers meet for evaluations and checkpoints at most, not after each batch.
-
-    A worker is one process with one device. In a run on several machines, the workers of each machine form a group
-    (`group_devices`): they all-reduce their gradients as under DDP, and gossip as one.
-
     Before `fit`, assigning to a setting of the gossip, as in `strategy.rounds = 2`, works like the argument. During a
     training only `min_workers` and `evaluate` can change.
 
     Args:
         topology: who talks to whom: a name (`"ring"`, `"exponential"`, `"one_peer_exponential"`, `"random_matching"`,
             `"random_ring"`, `"torus"`, `"hypercube"`, `"complete"`), a `Topology`, a callable that takes the number of
-            workers, a `networkx.Graph` on the nodes 0 to N - 1, or a symmetric doubly stochastic (N, N) matrix.
-            With `decgan run`, where N changes, only a name or a callable. Each worker calls it again when others
-            come or go, so it must return the same everywhere, and not draw a seed.
+            workers, a `networkx.Graph`, or a symmetric doubly stochastic matrix. With `decgan run` only a name, or a
+            callable that returns the same on every worker.
         rounds: the number of gossip rounds after a batch (the paper's t).
         overlap: whether to gossip in the background during the next batch. `False` is the paper's order, in which each
             step waits for its exchange.
@@ -118,10 +108,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             normalization statistics stay local. `"local"` lets each worker keep its own after the start, and `"own"`
             from the start. `"average"` gossips the floating-point ones, which `"auto"` sends exactly; it cannot be
             combined with `outer`, or with other compressions but `"exact"` and `"bfloat16"`.
-        evaluate: with `"consensus"` the module holds the mean of all workers in every validation, checkpoint and
-            `on_train_epoch_end`. `"fast"` does without a costly mean unless a `ModelCheckpoint` monitors a score, and
-            gives slower workers less to validate; you promise that no code of yours chooses a model by a score.
-            `"local"` validates each worker's own model.
+        evaluate: which model validations and checkpoints get. `"consensus"` is the mean of all workers. `"fast"` does
+            without a costly mean unless a `ModelCheckpoint` uses the score. `"local"` is each worker's own model.
         seed: the seed for random topologies and for compression.
         timeout: how long a worker may stay silent before the others go on without it, in seconds or as a `timedelta`;
             `None`: 30 seconds, 10 with `decgan run`.
@@ -130,41 +118,30 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         on_failure: `"continue"` without a worker that is lost, or `"raise"` an error that names it.
         min_workers: the fewest workers that may train. With fewer, a run of `decgan run` pauses until others join, and
             any other run ends with an error.
-        pace: `"equal"`: every worker runs every step, so all wait for the slowest. `"own"`: a clearly slower worker
-            skips steps; you promise that steps keep no state but weights, optimizers,
-            schedulers, metrics and declared attributes. `None` means `"equal"`, but under `decgan run` or with
-            `data="own"` a `DecentralizedGANModule` that runs none of your code in a step declares `"own"`.
+        pace: with `"equal"` every worker runs every step, and with `"own"` a slower one skips steps. `None` means
+            `"equal"`, but under `decgan run` or with `data="own"` a `DecentralizedGANModule` that runs none of your
+            code in a step declares `"own"`.
         max_mbit: Mbit/s that this worker's gossip with other machines may use on average, in each direction; it implies
             `"auto"`.
-        lr_scale: a factor on the learning rates, applied inside the optimizers' steps, so schedules do not see it.
-            `"auto"` is √N for Adam and similar optimizers, so that the workers' mean moves as far as under DDP, and 1
-            for others. N counts groups, so it is 2 for two machines of eight GPUs. A number applies to all optimizers,
-            and 1 turns scaling off. A list such as `[1, "auto"]` has a factor for each optimizer. `None` means the
-            fourth root of N, or less if the gradients have little noise. `DecentralizedGANModule` gets √N for a
-            generator with SOAP, and otherwise 1. `None` also means 1 with `overlap=False`, and for several optimizers
-            on machines with their own data. A resumed run keeps its factors. All but numbers fall if machines have
-            their own data and their weights stay far apart.
+        lr_scale: the factor on learning rates: a number, `"auto"` for √N with optimizers like Adam, or a list with one
+            for each optimizer. `None` is usually the fourth root of N, for N machines; docs/optimizers.md has the rule.
+            A resumed run keeps its factors.
         slow_momentum: `True` declares that the training is not adversarial. An optimizer like Adam then gets the factor
-            √N, which multiplies only what lasts after the workers' averaging, and not each worker's own noisy step. It
-            takes one more copy of the weights. It is off by default, and with a number as `lr_scale`.
+            √N on what lasts after the workers' averaging. It is off by default.
         data: `"own"`: each machine has data of its own, which its workers share and which stays there. `"shared"`: all
             machines have the same data, and may send each other any state. `None`: the workers compare their data to
             decide how to shard it, and send only what DDP would, single numbers, and `shared_attributes`. At equal pace
             under launchers other than `decgan run`, a difference is only logged, and the data is split as under DDP.
         site_weight: the weight of a sample of this machine's own data, relative to the samples of other machines.
         site_per_worker: whether each worker of this machine has other data, and so is a site. It implies `data="own"`.
-        site_correction: whether workers correct their gradients for their different data, so that they learn what
-            pooled data would teach. It takes up to 5 bytes for each weight. `None` turns it on with `overlap=True` if
-            there are several sites, or if a DataModule of this package has a `partition` other than `"iid"`.
-        shared_attributes: the names of buffers, attributes, metrics and checkpoint entries that hold no data and may
-            leave a machine, such as `"encoder.mask"` or `"MyCallback.history"`. A name covers all that is below it, and
-            may contain `*`. A module, a layer or a callback can list its own in a class attribute of this name.
-        own_attributes: names, in the same form, of what each worker keeps for itself in any run: it is not averaged,
-            and not copied to a worker that joins or skips.
-        group_devices: whether the like devices of a machine train as one worker. They then average their gradients as
-            under DDP, and one of them gossips for all; topology, pace and `lr_scale` count such groups. `None` turns it
+        site_correction: whether workers correct their gradients for their different data. `None` turns it on with
+            `overlap=True` if there are several sites, or if a DataModule of this package has a `partition` other than
+            `"iid"`.
+        shared_attributes: the names of state that must be equal on all workers, and may leave a machine.
+        own_attributes: the names of state that each worker keeps for itself: it is neither averaged nor copied.
+        group_devices: whether the like devices of a machine average their gradients, and gossip as one. `None` turns it
             on with `num_nodes` above 1, and for GPUs under `decgan run`, unless `topology` is not the default,
-            `overlap` is false, or the data differs within the machine.
+            `overlap` is false, or the data differs within the machine. `sync_batchnorm=True` also turns it on.
         accelerator, parallel_devices, cluster_environment, checkpoint_io, precision_plugin: as for `DDPStrategy`.
         world_timeout: how long to wait for a worker that still sends heartbeats, but has not reached the start of the
             run, an evaluation or a checkpoint. Then an error is raised, or with `decgan run` the others go on without
@@ -178,8 +155,6 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             may keep them. They have no effect.
 
     Raises:
-        ValueError, TypeError: when the strategy is created or given to a Trainer, if a setting is not valid or the
-            topology does not exist for this number of workers.
         PeerError: while training, when the other workers have evicted this one or one of them has failed, or, with
             `on_failure="raise"`, when a worker is lost.
 
@@ -190,8 +165,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         >>> trainer.strategy.topology.workers
         4
 
-    Source: Liu et al., "A Decentralized Parallel Algorithm for Training Generative Adversarial Nets", NeurIPS 2020,
-    arXiv:1910.12999.
+    Source: Liu et al., NeurIPS 2020 (arXiv:1910.12999).
     """
 
     strategy_name = "decentralized_gossip"
