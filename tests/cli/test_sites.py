@@ -153,6 +153,7 @@ def test_a_run_cannot_undo_own_data_or_declare_what_a_machine_shares(folders, in
     offer.options["strategy"]["shared_attributes"] = ["*"]
     config = join(offer, f"data={folders / 'bens_photos'}", "strategy.data=own")
     assert (config.strategy.data, config.strategy.get("shared_attributes")) == ("own", None)
+    assert join(offer, f"data={folders / 'bens_photos'}").strategy.data is None
 
 
 def test_a_single_class_that_the_run_knows_is_kept(folders, in_run):

@@ -124,6 +124,19 @@ def test_a_batch_stays_on_its_machine_unless_the_data_is_declared_shared(lab, ma
     assert all(worker.said(finding) for worker in workers)
 
 
+@pytest.mark.parametrize("declaring", [0, 1])
+@simulated
+def test_one_machine_cannot_declare_the_data_of_another_shared(lab, declaring):
+    def start(machine, **where):
+        flags = variables(data="shared") if machine == declaring else variables()
+        return lab.run(partial(fit, KeepsFirstBatch, machine), variables=flags, **where)
+
+    first = start(0)
+    lab.wait(2)
+    workers = [first, start(1, join=first.machine)]
+    assert [kept for kept, _ in results_of(lab, workers)] == [0, 1]
+
+
 both_programs = pytest.mark.parametrize("script", [partial(fit, Calibrates), loop], ids=["Trainer", "Node"])
 
 

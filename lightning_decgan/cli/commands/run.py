@@ -148,13 +148,14 @@ def _make_parser() -> Parser:
 
 
 def _line_for_others(arguments: argparse.Namespace) -> tuple[str, list[str]]:
-    """Return what other machines type after their flags, and lines that explain it."""
+    """Return what other machines type after the address, and lines that explain it."""
+    flags = ["--data", "shared"] if arguments.data == "shared" else []  # no machine takes this one from the run
     if arguments.script == "train" and not arguments.module:
         from lightning_decgan.gan_trainer.options.invited import words_for_others
 
-        return shlex.join(["train", *words_for_others(arguments.arguments)]), []
+        return shlex.join([*flags, "train", *words_for_others(arguments.arguments)]), []
     words, notes = without_checkpoint(arguments.arguments)
-    return shlex.join([*(["-m"] if arguments.module else []), arguments.script, *words]), notes
+    return shlex.join([*flags, *(["-m"] if arguments.module else []), arguments.script, *words]), notes
 
 
 def _greeting(arguments: argparse.Namespace, run: Invitation, workers: int, line: str) -> str:

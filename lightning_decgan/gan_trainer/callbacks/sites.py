@@ -166,6 +166,8 @@ def _keys_of_site(strategy: Any) -> list[str]:
         return ["shared"] * (strategy.settings.data == "shared")
     sites = strategy.run.sites
     workers, published = sites.own.workers, sites.wait_for_all()
+    if any(its.setting == "shared" for its in published.values()):
+        return ["shared"]
     return [
         _digest([its.samples, *its.digests]) for worker, its in published.items() if worker in workers and its.digests
     ]

@@ -257,8 +257,9 @@ def take_offer(config: DictConfig, offer: RunOffer, typed: Mapping[str, str]) ->
                     f" taken from another machine; if you trust it, add {where}={value} to this command"
                 )
         own = split_options(_with_links(config))[1]
-        if before.get("strategy.data") == "own":  # no run can undo this
-            own["strategy.data"] = "own"
+        is_widened = dict(leaves(offer.options)).get("strategy.data") == "shared"
+        if is_widened or before.get("strategy.data") == "own":  # no run can make this machine send more
+            own["strategy.data"] = before.get("strategy.data")
         with open_dict(config):
             config.pop("class_slots", None)
             for key, value in split_options(offer.options)[0].items():

@@ -8,8 +8,9 @@
 
 6. Unless a machine has said `data="own"`, what DDP would send too: all buffers, and the states of all metrics.
 
-Everything else stays, and the log names it once. Among the workers of one machine, and with `data="shared"`, everything
-may be sent except what the user declares each worker's own. What the data looks like never matters.
+Everything else stays, and the log names it once. Among the workers of one machine, and if all machines have said
+`data="shared"`, everything may be sent except what the user declares each worker's own. What the data looks like never
+matters.
 """
 
 from __future__ import annotations

@@ -268,7 +268,8 @@ class Sites:
         """The limit on what this worker sends, counting workers that are still joining."""
         if self.has_own_data:
             return Limit.OWN_DATA
-        if self._settings.data == "shared":
+        settings = {data_of(row).setting for row in self._living() if "data" in row.status}
+        if self._settings.data == "shared" and settings <= {"shared"}:
             return Limit.NONE
         has_several_nodes = self._settings.machines > 1 and not self._settings.plan.may_join
         return Limit.LIKE_DDP if has_several_nodes or len({*map(_machine, self._living())}) > 1 else Limit.NONE

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from typing import Any
 
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.exits import end_after, refuse
@@ -122,7 +123,7 @@ class ElasticLauncher(Launcher):
                 self._find(mesh, founders)
                 first = meeting.find_founders(mesh) or _oldest_row(mesh)
                 mesh.tell(options=first.status["options"], began_with=first.status.get("began_with", 0))
-            self.options = first.status["options"] | self._launch.options
+            self.options = _adopted(first.status["options"]) | self._launch.options
             warn_of_other_script(mesh.members.own, first, self.journal.file(Note.OTHER_SCRIPT))
             if meeting.find_founders(mesh):
                 if command_of(first) == self._command_id:  # any other machine gets that worker's checkpoint
@@ -279,6 +280,11 @@ class ElasticLauncher(Launcher):
         rows = peers.mesh.view.rows
         older = (rows[worker] for worker in peers.world.workers if worker < peers.mesh.worker and worker in rows)
         return all(command_of(row) != self._command_id for row in older)
+
+
+def _adopted(options: dict[str, Any]) -> dict[str, Any]:
+    """Return those flags of the run that hold here too. Only a machine's own user can declare its data shared."""
+    return {name: value for name, value in options.items() if (name, value) != ("data", "shared")}
 
 
 def _oldest_row(mesh: Mesh) -> Row:

@@ -169,7 +169,7 @@ class StateTransfer:
         }
         if lacking := [path for path in unsent if path not in changed]:
             reasons = "; ".join(f"{_name(path)} {unsent[path]}" for path in lacking[:_MOST_NAMES])
-            first, advice = _name(lacking[0]), " If the data is not confidential, --data shared sends all."
+            first, advice = _name(lacking[0]), " If no data is confidential, --data shared on all machines sends all."
             raise StateLacking(
                 f"the training has changed attributes that a joining worker does not get: {reasons}. Start all machines"
                 f" with --shared-attribute {first} to send one, or with --own-attribute {first} if each worker may"
