@@ -115,6 +115,7 @@ class FirstHooks(Callback):
         A `LearningRateMonitor` sees the rates without the strategy's factors, so those that were used go beside them.
         """
         trainer.strategy.fit.loop.has_trained()
+        trainer.strategy.scored_sites.hide_partial_scores()
         if logs_learning_rates(trainer):
             trainer.strategy.log_learning_rates()
 
@@ -124,6 +125,7 @@ class FirstHooks(Callback):
         This must happen before the user's hooks, which may set a seed themselves.
         """
         if not trainer.sanity_checking:
+            trainer.strategy.scored_sites.begin_validation()
             trainer.strategy.fit.draws.seed("validation", trainer.current_epoch, batches_done(trainer))
 
     def on_validation_batch_start(self, trainer: Any, *_: Any, **__: Any) -> None:

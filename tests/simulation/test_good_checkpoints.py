@@ -90,6 +90,16 @@ def test_a_score_that_lacks_a_share_is_filed_as_partial_and_beats_nothing(lab, i
     assert first.said("the scores of step 12 lack its share")
 
 
+@pytest.mark.parametrize("lost_at", [4, 12])
+@simulated
+def test_a_saver_by_steps_never_ranks_a_partial_score(lab, lost_at):
+    # Without the second worker's share a score is 5 lower, and would beat the best whole one.
+    first, _ = fit(lab, {(1, "validation", lost_at): die}, saving={"every_n_train_steps": 5})
+    assert first.result.name == "step=10.ckpt"
+    (state,) = torch.load(first.result)["callbacks"].values()
+    assert state["best_model_score"] == 5.0
+
+
 @simulated
 def test_a_partial_score_does_not_stop_the_training_before_its_best_step(lab):
     first, _ = fit(lab, {(1, "validation", 4): die}, stops=1)

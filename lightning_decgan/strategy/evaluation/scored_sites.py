@@ -175,6 +175,8 @@ class ScoredSites:
     def __init__(self, run: Run, evaluations: Evaluations, protect: Callable[[Iterable[str]], None]) -> None:
         self._run, self._evaluations, self._protect = run, evaluations, protect
         self._was_partial = False
+        self._before_validation: dict[str, Any] = {}  # the monitored values
+        self._whole_scores: dict[str, torch.Tensor] = {}  # what replaces the partial ones after their step
         self._last: Marks | None = None
         self.have_changed = False
 
@@ -194,6 +196,17 @@ class ScoredSites:
         """Take the sites of the last validation from a checkpoint that is resumed."""
         state = checkpoint.get(_KEY, {"sites": [[*_UNKNOWN]]})
         self._last, self.have_changed = state.get("sites"), state.get("have_changed", False)
+
+    def begin_validation(self) -> None:
+        """Remember the scores that this validation will replace."""
+        logged, names = self._run.trainer.callback_metrics, (str(saver.monitor) for saver in self._savers())
+        self._before_validation = {name: logged[name] for name in names if name in logged}
+
+    def hide_partial_scores(self) -> None:
+        """Put back the last whole scores, for the callbacks that save between validations. Call this after a batch."""
+        if self._whole_scores:
+            self._run.trainer.callback_metrics.update(self._whole_scores)
+            self._whole_scores = {}
 
     def see_new_scores(self) -> None:
         """Find out who has measured the new scores, before any callback sees them. All workers must call this."""
@@ -218,8 +231,19 @@ class ScoredSites:
             if self._was_partial:
                 text = f"a worker was lost in the validation, so the scores of step {self._step} lack its share"
                 self._say(text, *self._reset_patience(), *self._file_as_partial())
+                self._whole_scores = self._scores_before_validation()
             elif any(answer.was_partial for answer in answers):
                 self._reset_patience()
+
+    def _scores_before_validation(self) -> dict[str, torch.Tensor]:
+        """Return the earlier value of each monitored score that is new; if none is comparable, the worst finite one."""
+        now, before = self._run.trainer.callback_metrics, self._before_validation
+        scores = {}
+        for saver in self._savers():
+            if (name := str(saver.monitor)) in now and now[name] is not before.get(name):
+                worst = torch.tensor(worst_score(saver.mode), device=now[name].device).nan_to_num()
+                scores[name] = before.get(name, worst) if saver.best_k_models else worst
+        return scores
 
     def _follow_sites(self) -> None:
         """Start anew if the sites are not those of the last scores. All workers must call this."""
