@@ -109,3 +109,26 @@ def test_fewer_workers_take_turns_with_data_that_is_not_shuffled(lab):
 def test_without_a_schedule_an_epoch_stays_one_pass(lab):
     fit(lab, "none", 1, last_epoch=2)
     assert sorted(sample for *_, sample in fit(lab, "none", 2)) == [*range(SAMPLES)]
+
+
+@pytest.mark.parametrize(("count", "max_steps", "code"), [(1, -1, 2), (1, 20, None), (2, -1, None)])
+@simulated
+def test_a_loader_that_the_script_splits_is_refused_if_a_schedule_would_change(lab, count, max_steps, code):
+    def run(count, last_epoch, resumed, max_steps=-1):
+        def script():
+            saver = ModelCheckpoint(lab.folder, "last", enable_version_counter=False)
+            options = {"callbacks": [saver], "enable_checkpointing": True, "use_distributed_sampler": False}
+            strategy = DecentralizedGossipStrategy(data="shared")
+            trainer = make_trainer(strategy, 1, num_nodes=count, max_epochs=EPOCHS, max_steps=max_steps, **options)
+            loader = DataLoader(range(int(os.environ["RANK"]), SAMPLES, count))
+            trainer.fit(Planned("in a function", lambda *_: None, last_epoch), loader, ckpt_path=resumed)
+
+        start._workers = 0
+        workers = lab.torchrun(script, [lab.network.add() for _ in range(count)])
+        lab.finish()
+        return workers[0]
+
+    assert run(2, 1, None).has_succeeded
+    resumed = run(count, None, lab.folder / "last.ckpt", max_steps)
+    assert (resumed.error and resumed.error.code) == code
+    assert bool(resumed.said("an epoch had 6 batches with 2 workers and now has 12")) == bool(code)

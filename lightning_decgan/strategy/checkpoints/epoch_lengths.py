@@ -4,6 +4,7 @@ With twice the workers an epoch would have half the batches. A schedule would th
 and be resumed at a position within another. So a checkpoint records the lengths, and the resumed run treats the change
 as a running one treats workers that join or leave: an epoch makes more or less than one pass through the data.
 
+A loader that the program splits itself cannot be given a length, so such a resume is refused if the length changes.
 A run with other data, another batch size or another accumulation of gradients is planned anew, as under DDP.
 """
 
@@ -19,6 +20,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.gossip.workers.sites import data_of
+from lightning_decgan.launch.exits import refuse
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import own_data
 from lightning_decgan.strategy.data.samplers import batch_size_of, give_share, sampler_of
@@ -68,6 +70,7 @@ class EpochLengths:
                 "accumulated": trainer.accumulate_grad_batches,
                 "max_epochs": trainer.max_epochs,
                 "workers": trainer.world_size,
+                "batches": trainer.num_training_batches,
             }
 
     def load(self, checkpoint: Mapping[str, Any]) -> None:
@@ -83,14 +86,7 @@ class EpochLengths:
 
     def follow(self, loader: Any) -> None:
         """Give a new training loader the length that it had, and record it."""
-        run, sampler = self._run, sampler_of(loader)
-        if sampler is None:
-            if self._saved.get("workers", run.trainer.world_size) != run.trainer.world_size and self._run.worker == 0:
-                _log.warning(
-                    "the checkpoint is of %d workers, and a training loader has no DistributedSampler. If its length"
-                    " has changed, a schedule that rests on it no longer fits: plan by max_steps instead",
-                    self._saved["workers"],
-                )
+        if (sampler := sampler_of(loader)) is None:
             return
         if batches := self._length_to_keep(loader):
             self._keep(loader, sampler, batches)
@@ -122,12 +118,28 @@ class EpochLengths:
             text = "an epoch keeps the checkpoint's %d batches for the sake of schedules; one pass now takes %d"
             _log.info(text, batches, one_pass)
 
+    def _refuse_other_length(self) -> None:
+        """End a resumed run whose epochs have changed their length with the number of workers, and cannot keep it."""
+        trainer, saved = self._run.trainer, self._saved
+        if self._run.is_outside or trainer.max_steps != -1 or saved["workers"] == trainer.world_size:
+            return
+        before, now = saved.get("batches", math.inf), trainer.num_training_batches
+        is_split_by_program = any(sampler_of(loader) is None for loader in tree_leaves(trainer.train_dataloader))
+        if is_split_by_program and before != now and math.isfinite(before + now):
+            refuse(
+                f"the checkpoint cannot be resumed with {trainer.world_size} workers: an epoch had {before} batches"
+                f" with {saved['workers']} workers and now has {now}, so a schedule would change its shape. Resume with"
+                f" {saved['workers']} workers, leave the split to a DistributedSampler, or plan by max_steps"
+            )
+
     def fit_schedules(self) -> None:
         """Stretch the schedules that the script has planned for the present number of workers by its own arithmetic.
 
         Other schedulers have their plan in their state. A `LambdaLR` has it in a function, which no checkpoint holds.
         """
         trainer = self._run.trainer
+        if self._saved:
+            self._refuse_other_length()
         if self._stretch == 1 or self._saved["max_epochs"] != trainer.max_epochs:
             return
         for config in trainer.lr_scheduler_configs:
