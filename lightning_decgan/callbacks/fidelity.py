@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sized
 from dataclasses import replace
@@ -64,8 +65,9 @@ class FidelityCallback(Callback):
     their short names, as in `EarlyStopping(monitor="frechet_distance")`. `Trainer(num_sanity_val_steps=-1)` also scores
     the untrained model.
 
-    Where sites have data of their own, no features leave a worker. Each scores its own images, and the logged mean is
-    weighted by their numbers.
+    Where machines may have data of their own, as under `decgan run`, no features leave a worker. The first worker of
+    each site then scores all of that site's images, and the logged mean is weighted by their numbers. With
+    `data="shared"` all workers divide that work.
 
     Args:
         features: a network `images in [-1, 1] -> (n, num_features)`.
@@ -126,6 +128,7 @@ class FidelityCallback(Callback):
         self._real_place = (0, 0)  # among how many workers the known real images were split, and this one's rank
         self._needs_real, self._is_resumed = True, False
         self._scores_apart = False
+        self._is_mean_of_sites = False
         self._mirrors = False
         self._real_labels: list[Tensor] = []  # of the same images: their labels, or the generator's inputs
 
@@ -198,6 +201,7 @@ class FidelityCallback(Callback):
         self._count_real_images(trainer)
         self.fidelity.to(pl_module.device)
         self.fidelity.reset()
+        was_apart = self._scores_apart
         if hasattr(strategy := trainer.strategy, "may_have_sites") and not self._passes_over(trainer):
             self._scores_apart = strategy.reduce_boolean_decision(strategy.may_have_sites, all=False)
         if not self._scores_apart:
@@ -205,7 +209,8 @@ class FidelityCallback(Callback):
         # Fewer workers share the validation images once some are lost; if others have come as well, ranks have moved.
         sampler = getattr(_first_loader(trainer), "sampler", None)
         place = getattr(sampler, "num_replicas", trainer.world_size), getattr(sampler, "rank", trainer.global_rank)
-        is_kept = place == self._real_place and bool(self.fidelity.real_features)
+        has_features = bool(self.fidelity.real_features) or self._leaves_score_to_first(trainer)
+        is_kept = place == self._real_place and has_features and was_apart == self._scores_apart
         # All keep theirs or none: at their own pace workers may get other shares each time.
         if not (is_kept if trainer.sanity_checking else trainer.strategy.reduce_boolean_decision(is_kept)):
             self.fidelity.real_features = []
@@ -224,36 +229,17 @@ class FidelityCallback(Callback):
         dataloader_idx: int = 0,
     ) -> None:
         """Takes this worker's real images; of several validation loaders the first counts."""
-        if dataloader_idx == 0 and self._needs_real and not self._passes_over(trainer):
+        if self._passes_over(trainer) or self._reads_for_site(trainer):
+            return
+        if dataloader_idx == 0 and self._needs_real:
             self._take_real(pl_module, batch, is_first=batch_idx == 0)
 
     def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Draws this worker's share, computes over all workers, and logs."""
         if self._passes_over(trainer):
             return
-        workers, worker = trainer.world_size, trainer.global_rank
-        first, end = self._own_samples(trainer)
-        self._drop_repeated(_first_loader(trainer))
-        if self._needs_real and self.min_real_images:
-            for batch in self._filling_batches(trainer):
-                self._take_real(pl_module, trainer.strategy.batch_to_device(batch), is_first=False)
-        labels = in_proportion(torch.cat(self._real_labels), end - first) if self._real_labels else None
-        callbacks: Any = trainer.callbacks  # type: ignore[attr-defined]  # set by one of Trainer's parts
-        earlier = callbacks[: callbacks.index(self)]  # for which the validation has ended
-        with validated(pl_module, earlier), undisturbed(pl_module, self.seed * workers + worker):
-            for start in range(0, end - first, self.batch_size):
-                count = min(self.batch_size, end - first - start)
-                images = draw(pl_module, count, self.sample, None if labels is None else labels[start : start + count])
-                self.fidelity.update(images.to(pl_module.device), real=False)
-        # The scores' collectives are torchmetrics' own: who was lost while validating must not be waited for in them.
-        trainer.strategy.barrier("FidelityCallback: everybody has drawn")
-        before, settings = self._real_place[0], self.fidelity.settings
-        if trainer.world_size < before:  # the images of whoever was lost are missing
-            size = max(2, settings.kernel_subset_size // before * trainer.world_size)
-            self.fidelity.settings = replace(settings, kernel_subset_size=size)
-        found = _score_apart(self.fidelity, trainer.strategy) if self._scores_apart else self.fidelity.compute()
-        scores = {name: float(value) for name, value in found.items()}
-        self.fidelity.settings = settings
+        measure = self._score_apart if self._scores_apart else self._score_together
+        scores = {name: float(value) for name, value in measure(trainer, pl_module).items()}
         self.fidelity.reset()
         self.history.append({"step": training_batches(trainer), **scores})
         # equal on every worker already; sync_dist says so to Lightning, at a moment when all workers meet anyway
@@ -264,6 +250,73 @@ class FidelityCallback(Callback):
             pl_module.log(f"fidelity/{self.features_name}/{name}", logged, prog_bar=shown, **how)
             if find_callback(trainer, FidelityCallback) is self:  # Lightning would log the mean of two
                 pl_module.log(name, logged, logger=False, **how)
+
+    def _score_together(self, trainer: Trainer, pl_module: LightningModule) -> dict[str, float]:
+        """Return the scores of all workers' features; a collective."""
+        self._take_own_share(trainer, pl_module)
+        # The scores' collectives are torchmetrics' own: who was lost while validating must not be waited for in them.
+        trainer.strategy.barrier("FidelityCallback: everybody has drawn")
+        before, settings = self._real_place[0], self.fidelity.settings
+        if trainer.world_size < before:  # the images of whoever was lost are missing
+            size = max(2, settings.kernel_subset_size // before * trainer.world_size)
+            self.fidelity.settings = replace(settings, kernel_subset_size=size)
+        found: dict[str, float] = self.fidelity.compute()
+        self.fidelity.settings = settings
+        return found
+
+    def _score_apart(self, trainer: Any, pl_module: LightningModule) -> dict[str, float]:
+        """Return the weighted mean of the scores that workers find for their own images; a collective."""
+        workers = trainer.world_size
+        self._take_own_share(trainer, pl_module)
+        real, fake = (sum(map(len, each)) for each in (self.fidelity.real_features, self.fidelity.fake_features))
+        reports = trainer.strategy.gather_values([real, _own_scores(self.fidelity, min(real, fake))])
+        found = [(count, scores) for count, scores in reports if scores]
+        if not found and len(reports) < workers:  # the only worker that scored is lost, so the next one takes over
+            self.fidelity.reset()
+            self._needs_real = not self.fidelity.real_features
+            return self._score_apart(trainer, pl_module)
+        if not found:
+            raise ValueError(f"scores need at least 2 real and 2 generated images on a worker, found {real} and {fake}")
+        self._is_mean_of_sites = len(found) > 1
+        total = sum(count for count, _ in found)
+        return {name: sum(count * scores[name] for count, scores in found) / total for name in found[0][1]}
+
+    def _reads_for_site(self, trainer: Trainer) -> bool:
+        """Whether one worker reads all of a site's images. Only a `DistributedSampler` tells which these are."""
+        return self._scores_apart and isinstance(_sampler_of(_first_loader(trainer)), DistributedSampler)
+
+    def _leaves_score_to_first(self, trainer: Any) -> bool:
+        return self._reads_for_site(trainer) and trainer.strategy.place_in_site[0] > 0
+
+    def _take_own_share(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Complete the features of this worker's real images, and add those of generated ones; a collective."""
+        first, end = self._own_samples(trainer)
+        if self._leaves_score_to_first(trainer):
+            self.fidelity.real_features = []
+            return
+        count, seed = end - first, self.seed * trainer.world_size + trainer.global_rank
+        batches: list[Iterator[Any]] = []
+        if self._reads_for_site(trainer):
+            _, site_size = trainer.strategy.place_in_site
+            count, seed = self.samples * site_size // trainer.world_size, self.seed + trainer.global_rank
+            batches += [_all_batches(trainer, site_size)] if self._needs_real else []
+        else:
+            self._drop_repeated(_first_loader(trainer))
+        if self._needs_real and self.min_real_images:
+            batches.append(self._filling_batches(trainer))
+        for number, batch in enumerate(itertools.chain(*batches)):
+            on_device = trainer.strategy.batch_to_device(pl_module._on_before_batch_transfer(batch))
+            self._take_real(pl_module, on_device, is_first=number == 0)
+        self._draw(trainer, pl_module, count, seed)
+
+    def _draw(self, trainer: Any, pl_module: LightningModule, samples: int, seed: int) -> None:
+        labels = in_proportion(torch.cat(self._real_labels), samples) if self._real_labels else None
+        earlier = trainer.callbacks[: trainer.callbacks.index(self)]  # for which the validation has ended
+        with validated(pl_module, earlier), undisturbed(pl_module, seed):
+            for start in range(0, samples, self.batch_size):
+                count = min(self.batch_size, samples - start)
+                images = draw(pl_module, count, self.sample, None if labels is None else labels[start : start + count])
+                self.fidelity.update(images.to(pl_module.device), real=False)
 
     def _take_real(self, pl_module: LightningModule, batch: Any, is_first: bool) -> None:
         gan = pl_module if isinstance(pl_module, DecentralizedGANModule) else None
@@ -357,19 +410,38 @@ class FidelityCallback(Callback):
             states.setdefault(self.state_key, states[name])
 
 
-def _score_apart(fidelity: Fidelity, strategy: Any) -> dict[str, float]:
-    """The weighted mean of the scores that each worker finds for its own images; a collective."""
-    features = fidelity.real_features, fidelity.fake_features
-    real, fake = (sum(map(len, each)) for each in features)
-    settings, own = fidelity.settings, {}
-    if min(real, fake) >= max(2, settings.inception_splits):
-        settings = replace(settings, kernel_subset_size=min(settings.kernel_subset_size, real, fake))
-        own = score(torch.cat([*features[0]]), torch.cat([*features[1]]), fidelity.network, settings)
-    found = [(count, scores) for count, scores in strategy.gather_values([real, own]) if scores]
-    if not found:
-        raise ValueError(f"scores need at least 2 real and 2 generated images on a worker, found {real} and {fake}")
-    total = sum(count for count, _ in found)
-    return {name: sum(count * scores[name] for count, scores in found) / total for name in found[0][1]}
+def _own_scores(fidelity: Fidelity, images: int) -> dict[str, float]:
+    """Return the scores of this worker's features, given the `images` that it has of each kind; {} for too few."""
+    settings = fidelity.settings
+    if images < max(2, settings.inception_splits):
+        return {}
+    settings = replace(settings, kernel_subset_size=min(settings.kernel_subset_size, images))
+    return score(torch.cat([*fidelity.real_features]), torch.cat([*fidelity.fake_features]), fidelity.network, settings)
+
+
+def _sampler_of(loader: Any) -> Any:
+    return getattr(getattr(loader, "batch_sampler", None), "sampler", getattr(loader, "sampler", None))
+
+
+def _all_batches(trainer: Trainer, workers: int) -> Iterator[Any]:
+    """Return the validation batches that this many workers see together."""
+    loader = _first_loader(trainer)
+    order = _sampler_of(loader).dataset  # the images, or else Lightning's list of what the user's sampler yields
+    rows = [place if order is loader.dataset else order[place] for place in range(len(order))]
+    whole = DataLoader(
+        loader.dataset,
+        None if _has_ready_batches(loader) else getattr(loader.batch_sampler, "batch_size", 1),
+        sampler=rows,
+        num_workers=loader.num_workers,
+        collate_fn=loader.collate_fn,
+        worker_init_fn=loader.worker_init_fn,
+        multiprocessing_context=loader.multiprocessing_context,
+        generator=torch.Generator(),  # or it would draw one of the training's random numbers
+    )
+    limit = trainer.limit_val_batches
+    batches = limit * workers if isinstance(limit, int) else max(1, int(limit * len(whole)))
+    with torch.device("cpu"):  # it draws its seed on the default device, which must be its generator's
+        return itertools.islice(whole, batches)
 
 
 def _first_loader(trainer: Trainer) -> Any:

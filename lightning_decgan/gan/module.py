@@ -403,7 +403,7 @@ class DecentralizedGANModule(LightningModule, Objective):
     def on_train_start(self) -> None:
         """Warn if a checkpoint has brought other learning rates than were asked for."""
         self._has_checked_range, self._averaged_at = False, None
-        if self._trainer and getattr(self.trainer.strategy, "is_open", False):  # by now the data has been compared
+        if self._trainer and getattr(self.trainer.strategy, "is_open", False):  # by now its machines are known
             self._share_groups()
         if self.keep_memory and self.device.type == "cpu":
             keep_freed_memory()

@@ -23,7 +23,7 @@ SHRINK = 2
 def judge_run(summary: dict[str, Any], trainer: Trainer, data: Any) -> str | None:
     """Return the verdict on a run of a folder that has scores; None where sites score their own images."""
     scores, distance = find_callback(trainer, FidelityCallback), (summary["scores"] or {}).get("frechet_distance")
-    if scores is None or scores._scores_apart or distance is None or not isinstance(data, ImageFolderDataModule):
+    if scores is None or scores._is_mean_of_sites or distance is None or not isinstance(data, ImageFolderDataModule):
         return None
     return verdict(distance, blurred_distance(data, scores.fidelity.network.cpu(), scores.samples), data.image_size)
 

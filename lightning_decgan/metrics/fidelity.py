@@ -212,7 +212,6 @@ class Fidelity(Metric):
     """
 
     full_state_update = False
-    is_scored_by_site = True  # where machines have different data, each compares samples with its own images
     real_features: list[Tensor]
     fake_features: list[Tensor]
 

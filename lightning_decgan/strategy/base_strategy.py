@@ -113,15 +113,16 @@ class WorkerStrategy(DDPStrategy):
 
     @property
     def may_have_sites(self) -> bool:
-        """Whether the workers have different data sets, or may have because they have not compared them yet.
+        """Whether the settings let the machines of this run have data of their own, whatever that data looks like.
 
         If so, callbacks must not send other workers anything that reveals samples, such as the features for an FID.
         """
-        if not self.is_connected:
-            return False
-        has_compared = self.run.reported_length is not None
-        will_compare = not has_compared and self.settings.data is None and self.settings.plan.may_have_sites
-        return self.run.sites.may_differ or (will_compare and self.run.sites.is_on_several_machines)
+        return self.is_connected and self.settings.plan.may_have_sites and self.run.sites.is_private
+
+    @property
+    def place_in_site(self) -> tuple[int, int]:
+        """This worker's rank among those that have the same data, and their number."""
+        return self.run.sites.place
 
     @property
     def is_fitting(self) -> bool:

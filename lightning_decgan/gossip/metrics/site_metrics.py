@@ -1,7 +1,6 @@
 """Computes at each site the torchmetrics whose states would be gathered, as these may hold samples.
 
-That is done with `data="own"`. Otherwise metrics gather their states as under DDP, unless they have the
-attribute `is_scored_by_site`.
+That is done with `data="own"`. Otherwise metrics gather their states as under DDP.
 
 The workers of one site gather the states among themselves. Then the sites average the values, weighted by their numbers
 of samples. A metric may be kept anywhere, so this patches two methods of `torchmetrics.Metric` for the whole process.
@@ -65,9 +64,7 @@ class SiteMetrics:
     def sync(self, metric: Any, original: Callable[[Any], None], group: Any) -> None:
         """Gather a metric's states: within this site, if there are others. All workers must call this."""
         name = type(metric).__name__
-        is_by_site = getattr(metric, "is_scored_by_site", False)  # this package's scores declare that
-        stays = self._sites.has_own_data or (is_by_site and self._sites.are_several)
-        is_shared = not stays or self.is_shared(metric)
+        is_shared = not self._sites.has_own_data or self.is_shared(metric)
         if group or metric.process_group:  # not all workers may come here, so they cannot vote
             if not is_shared:
                 raise ValueError(
