@@ -14,11 +14,13 @@ from torch.optim import Optimizer
 
 from lightning_decgan.engine import connection
 from lightning_decgan.engine.connection import Connection
+from lightning_decgan.engine.global_numbers import GlobalNumbers, is_of_user
 from lightning_decgan.gossip.averaging.edits import fingerprints
 from lightning_decgan.gossip.metrics.site_metrics import SiteMetrics
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
 from lightning_decgan.gossip.progress.clock import BatchRecord, move_schedules, read_schedules
 from lightning_decgan.gossip.settings import Settings
+from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed
 from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.launch.exits import refuse
@@ -45,6 +47,10 @@ def _find_place(workers: int) -> Place:
     return Place.on_machines(worker, workers, first_address, local_rank)
 
 
+def _is_users_object(value: Any) -> bool:
+    return is_of_user(type(value).__module__)
+
+
 class PlainLoop:
     """Holds the module, optimizers, schedulers and step count of a hand-written loop; implements `Training`."""
 
@@ -56,6 +62,9 @@ class PlainLoop:
         self._lacking: list[str] = []  # the changed buffers that this worker has not got when it joined
         self._sharing: SharingPolicy | None = None
         self._buffers_at_start: dict[str, Any] = {}
+        self._numbers_at_start: dict[str, float] = {}
+        self._globals: GlobalNumbers | None = None
+        self._globals_of_run: Mapping[str, str] = {}  # those that had changed when this worker joined
 
     def guard(self, sites: Sites) -> None:
         """Check the user's declarations, and from now on keep out of copies what may not be sent."""
@@ -63,6 +72,29 @@ class PlainLoop:
         self._sharing.declarations.check()
         SiteMetrics.declare(self._sharing.is_shared_metric)
         self._buffers_at_start = fingerprints(self._undeclared_buffers(self._sharing.between_sites(True)))
+        self._numbers_at_start = self._numbers()
+        layers = [*self._module.modules()]
+        self._globals = GlobalNumbers(layers, lambda: {*map(id, layers)}, _is_users_object, is_loop_global=True)
+
+    def _numbers(self) -> dict[str, float]:
+        """Return the layers' attributes that are numbers, by their paths. A metric counts this worker's batches."""
+        assert self._sharing is not None
+        return {
+            path: value
+            for prefix, layer in self._module.named_modules()
+            if "_reductions" not in vars(layer)
+            for name, value in vars(layer).items()
+            if type(value) in (int, float, bool) and name != "training"
+            if self._sharing.allows(path := f"{prefix}.{name}".removeprefix("."), value)
+        }
+
+    def _take_numbers(self, numbers: Mapping[str, float]) -> None:
+        """Set the attributes in another worker's `_numbers`, unless they are declared this worker's own."""
+        assert self._sharing is not None
+        for path, value in numbers.items():
+            parent, _, name = path.rpartition(".")
+            if self._sharing.declarations.of(path) is not Declared.OWN:
+                setattr(self._module.get_submodule(parent), name, value)
 
     def _undeclared_buffers(self, sharing: SharingPolicy) -> dict[str, Tensor]:
         """Return the buffers that stay at this site, although the user has not declared them each worker's own."""
@@ -100,13 +132,20 @@ class PlainLoop:
             now = fingerprints(self._undeclared_buffers(self._sharing))
             changed = (name for name, each in now.items() if each != self._buffers_at_start.get(name))
             state["lacking"] = [*map(self._sharing.known_part, changed)]
+            numbers = self._numbers().items()
+            state["numbers"] = {path: value for path, value in numbers if value != self._numbers_at_start.get(path)}
+            variables = self._globals.changed().items() if self._globals else ()
+            declared = self._sharing.declarations.of
+            state["globals"] = {name: digest for name, digest in variables if declared(name) is not Declared.OWN}
         return state
 
     def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
         """Load what `copy` has returned, and keep this worker's own values for the rest."""
         self._lacking = copy.pop("lacking", []) if is_new else []
+        self._globals_of_run = copy.pop("globals", {}) if is_new else {}
         weights = copy["state_dict"]
         if self._sharing is not None:
+            self._take_numbers(copy.get("numbers", {}))
             weights = self._sharing.between_sites(False).select(weights)
         weights = completed(weights, self._module.state_dict())
         self.load_state_dict(copy | {"state_dict": weights})
@@ -134,7 +173,7 @@ class PlainLoop:
         self.steps = steps
 
     def count_step(self) -> None:
-        """Count a step, or end a worker that has joined without a buffer that the run has changed."""
+        """Count a step, or end a worker that has joined without a buffer or a variable that the run has changed."""
         self._refuse_if_lacking()  # until now the loop could have loaded its own
         self.steps += 1
 
@@ -144,6 +183,15 @@ class PlainLoop:
                 f"this worker cannot join: the training has changed the buffer {name}, which may hold samples and so is"
                 f" not sent. Start all machines with --shared-attribute {name} to send it, or with --own-attribute"
                 f" {name} if each worker may begin afresh. If the data is not confidential, --data shared sends all"
+            )
+        of_run, self._globals_of_run = self._globals_of_run, {}
+        if self._globals is None:
+            return
+        for name in self._globals.differing(of_run):
+            refuse(
+                f"this worker cannot join: the training has changed a number in a global variable ({name}) that the"
+                " model uses. Keep it in an attribute of the model. If each worker computes it from the progress or"
+                f" may begin afresh, start all machines with --own-attribute {name}"
             )
 
     def state_dict(self) -> dict[str, Any]:

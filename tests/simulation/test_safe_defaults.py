@@ -197,6 +197,59 @@ def test_a_global_variable_that_is_declared_own_or_only_grows_lets_a_machine_joi
     assert results_of(lab, workers) == [(0, TRAINED), (1, TRAINED)]
 
 
+LOOP_SCRIPT = """
+COUNT, loss = 0, None
+
+
+def count():
+    global COUNT
+    COUNT += 1
+
+
+class Counts(torch.nn.Linear):
+    calls = 0
+
+    def forward(self):
+        {change}
+        return self.weight.sum()
+
+
+model = Counts(1, 1)
+with Node(model, [optimizer := torch.optim.SGD(model.parameters(), 0.1)]) as node:
+    first_calls = model.calls
+    while node.progress < STEPS:
+        time.sleep(0.2)
+        loss = model().item()
+        optimizer.step()
+        node.step()
+"""
+
+
+def loop_with_globals(change, machine):
+    name = f"script_of_machine_{machine}"
+    script = sys.modules[name] = ModuleType(name)
+    vars(script).update(__file__=f"/{name}.py", torch=torch, time=time, Node=Node, STEPS=STEPS)
+    exec(LOOP_SCRIPT.format(change=change), vars(script))
+    return script.first_calls
+
+
+@pytest.mark.parametrize(("change", "name"), [("count()", "COUNT"), ("type(self).calls += 1", "Counts")])
+@simulated
+def test_a_node_is_refused_if_the_run_has_changed_a_global_variable_of_the_model(lab, change, name):
+    first, late = join_late(lab, partial(loop_with_globals, change))
+    results_of(lab, [first])
+    assert late.error.code == 2
+    assert late.said(f"--own-attribute {name}")
+
+
+@simulated
+def test_a_node_gets_the_counters_of_the_model_and_the_variables_of_its_loop_do_not_count(lab):
+    workers = join_late(lab, partial(loop_with_globals, "self.calls += 1; count()"), own_attributes=["COUNT"])
+    first, late = results_of(lab, workers)
+    assert first == 0
+    assert 10 <= late < STEPS  # the run had done ten steps when the second machine was started
+
+
 class SavesItsBatch(Calibrates):
     def __init__(self, folder=None):
         super().__init__()

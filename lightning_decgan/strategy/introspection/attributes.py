@@ -1,7 +1,7 @@
 """Lists the attributes of the user's module, callbacks and data, and finds those that have changed.
 
-An attribute is named by its path, such as `self.encoder.dropout.p` or `Pool.images`. `global_numbers.py` looks at
-global variables and class attributes. Closures are not looked at.
+An attribute is named by its path, such as `self.encoder.dropout.p` or `Pool.images`. `engine/global_numbers.py` looks
+at global variables and class attributes. Closures are not looked at.
 """
 
 from __future__ import annotations

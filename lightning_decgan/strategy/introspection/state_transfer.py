@@ -14,6 +14,7 @@ from typing import Any
 from torch import Tensor
 from torch.nn import Module, Parameter
 
+from lightning_decgan.engine.global_numbers import GlobalNumbers
 from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.gossip.sharing.policy import is_single_number
 from lightning_decgan.strategy.introspection.attributes import (
@@ -23,8 +24,8 @@ from lightning_decgan.strategy.introspection.attributes import (
     Attributes,
     Reading,
     differences,
+    holds_state,
 )
-from lightning_decgan.strategy.introspection.global_numbers import GlobalNumbers
 from lightning_decgan.strategy.introspection.snapshots import NotCopied, Snapshots
 
 # The room for undeclared attributes: in the copy of the training, and in the message at the first batch.
@@ -57,7 +58,7 @@ class StateTransfer:
         self._at_start = attributes.read(is_thorough=True)
         self._were_empty = {path for path, each in self._at_start.items() if _is_empty(each.value)}
         self._sent = {*resumed}  # one that has changed back must be sent again
-        self._globals = GlobalNumbers(attributes.owners(), attributes.holders)
+        self._globals = GlobalNumbers(attributes.owners(), attributes.holders, holds_state)
         self._globals_of_run: Mapping[str, str] = {}
         self._unchecked: Mapping[str, Any] | None = None
         self.copied: set[str] = set()
