@@ -59,8 +59,7 @@ class ImageDataModule(LightningDataModule, ABC):
         alpha: Of "dirichlet", from 1e-6 (workers differ as much as possible) to 1e6 (all alike); None: 0.5.
         partition_seed: Of the partition; None: ``seed``.
         groups: Replace the labels by this many clusters of similar images, for a GAN with ``num_classes=groups``.
-            Machines that share their data agree on them if the module is a
-            :class:`~lightning_decgan.gan.DecentralizedGANModule`.
+            Machines that have the same images find the same ones.
     """
 
     name: str
