@@ -44,6 +44,7 @@ from lightning_decgan.gossip.compression import Auto, auto
 from lightning_decgan.gossip.compression.line import Size
 from lightning_decgan.gossip.exchange import budget, rounds
 from lightning_decgan.gossip.model import memory
+from lightning_decgan.gossip.step import FinishedStep
 from lightning_decgan.gossip.tensors import device, fragments
 from lightning_decgan.peers.transport.speed import Speed
 from lightning_decgan.utils.temporary import changed
@@ -135,8 +136,8 @@ def short_steps_part(step_seconds: float = 0.015, millions: int = 11) -> float:
     """The part of the model in a message, on a modelled GPU that needs 1 ms for all of it, with 10 Gbit/s."""
     vector = FlatVector([("weight", torch.randn(millions * 1_000_000))])
     codec, snapshot = Auto().codec(vector, (0, 1), 0, 0), fragments.Fragments(vector)
-    limits = budget.Budget(EventLog(0), 1, memory.most_fragment_bytes(vector.size_bytes))
-    limits.step_seconds, limits.has_rounds = step_seconds, False
+    limits = budget.Budget(EventLog(0), 1, memory.most_fragment_bytes(vector.size_bytes), keeps_swaps_open=True)
+    limits.begin_exchange(FinishedStep(seconds=step_seconds))
     waits: list[float] = []
     with _waits_for_device(waits.append):
         for number in range(100):

@@ -33,9 +33,10 @@ import torch
 from support.harness import make_parser, markdown_table, write_report
 from torch import Tensor, nn
 
-from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale, Setting
+from lightning_decgan.gossip.optimizers.lr_scale import RISING_STEPS, Setting
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.optimizers.profile import profiles
+from lightning_decgan.gossip.step import Step
 from lightning_decgan.gossip.tensors.vector import FlatVector
 
 WORKERS, STEPS, DECAY = 4, 60, 0.01
@@ -67,12 +68,14 @@ def train(make: Make, workers: int, setting: Setting = "auto", decay: float = 1e
     gradients = 0.02 * SIGNAL + 0.04 * torch.randn(STEPS, WORKERS, *START.shape)
     module = nn.ParameterList(START.clone() for _ in range(workers))
     optimizers = [make([weight], decay) for weight in module]
-    with closing(Optimizers(module, lambda: optimizers, LearningRateScale(setting, lambda: True))) as watch:
-        watch.is_training, watch.scale.workers = True, workers
+    with closing(Optimizers(module, lambda: optimizers, setting, should_log=lambda: True)) as watch:
+        watch.begin_batch(Step(number=RISING_STEPS, workers=workers))
+        for optimizer in optimizers:
+            watch.scale.is_chosen(optimizer)  # this stores in the optimizer that its factor has risen
         vector = FlatVector(module.named_parameters())
         vector.copies, buffer = [] if increment == "parameter only" else watch.copies, vector.new_buffer()
         for step, each in enumerate(gradients):
-            watch.steps = step
+            watch.begin_batch(Step(number=step, workers=workers))
             for weight, optimizer, own in zip(module, optimizers, each.chunk(workers), strict=True):
                 weight.grad = own.mean(0)
                 optimizer.step()

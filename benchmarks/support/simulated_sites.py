@@ -10,12 +10,12 @@ import math
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from threading import Event
 from typing import Any
 
 from torch import Tensor
 from torch.nn import Module
-from torch.optim import Optimizer
 
 from lightning_decgan.gossip import FlatVector, Neighborhood
 from lightning_decgan.gossip.compression import Auto, auto
@@ -23,9 +23,9 @@ from lightning_decgan.gossip.compression.line import Line, Size, choose, choose_
 from lightning_decgan.gossip.correction.corrected import CorrectedExchange
 from lightning_decgan.gossip.correction.correction import Correction
 from lightning_decgan.gossip.model.origin import Origin
-from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale, Setting
-from lightning_decgan.gossip.optimizers.momentum import Momentum
+from lightning_decgan.gossip.optimizers.lr_scale import Setting
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
+from lightning_decgan.gossip.step import Step
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks
 from lightning_decgan.gossip.workers.weighting import Weighting
 from lightning_decgan.peers.protocols.swaps import Arrived
@@ -88,7 +88,14 @@ class Site:
     """The parts of a `Node` that do arithmetic."""
 
     def __init__(
-        self, worker: int, sites: int, module: Module, optimizers: Sequence[Optimizer], boxes: Any, momentum: Momentum
+        self,
+        worker: int,
+        sites: int,
+        module: Module,
+        optimizers: Any,
+        boxes: Any,
+        lr_scale: Setting,
+        slow_momentum: bool,
     ) -> None:
         def offset(parameter: Tensor) -> Tensor | None:
             offsets = (each.anchor_offset(parameter) for each in optimizers if hasattr(each, "anchor_offset"))
@@ -96,10 +103,20 @@ class Site:
 
         self.vector = FlatVector((each for each in module.named_parameters() if each[1].requires_grad), offset)
         self.correction, self._mail, origin = Correction(), _Mail(worker, boxes), Origin()
+        self.hooks = Optimizers(
+            module,
+            optimizers.copy,
+            lr_scale,
+            slow_momentum=slow_momentum,
+            damping=self.correction.damping,
+            before_update=self.correction.apply,
+            before_clipping=self.correction.lend,
+        )
+        self.vector.copies = self.hooks.copies
         origin.take(self.vector)
         around = Neighborhood(worker, build_topology("one_peer_exponential", sites))
         settings = self.vector, around, self._mail, 1, Auto(), None, 0, None, origin
-        self._exchange = CorrectedExchange(self.correction, Weighting, around, *settings, momentum=momentum)
+        self._exchange = CorrectedExchange(self.correction, Weighting, around, *settings, momentum=self.hooks.momentum)
 
     def exchange(self, is_sending: bool) -> None:
         """Send the next message, or add the answer to the last one."""
@@ -125,13 +142,9 @@ def gossiping(
     The function returns the factor to which the sites have lowered their learning rates.
     """
     count, boxes = len(modules), defaultdict[Any, Any](deque)
-    all_hooks = [
-        Optimizers(module, own.copy, LearningRateScale(lr_scale))
-        for module, own in zip(modules, optimizers, strict=True)
-    ]
     sites = [
-        Site(worker, count, modules[worker], hooks.given, boxes, hooks.momentum)
-        for worker, hooks in enumerate(all_hooks)
+        Site(worker, count, modules[worker], optimizers[worker], boxes, lr_scale, slow_momentum)
+        for worker in range(count)
     ]
 
     @changed(auto, choose=lambda *_, **__: size)
@@ -139,23 +152,18 @@ def gossiping(
         for site in sites:
             site.correction.end_batch(is_corrected / count, range(count))
             site.exchange(is_sending=False)
-        for site, hooks in zip(sites, all_hooks, strict=True):
+        for site in sites:
             site.exchange(is_sending=True)
+            hooks = site.hooks
             hooks.momentum.end_batch()
-            hooks.steps = hooks.scale.steps = hooks.steps + 1
-            hooks.scale.common_shares = hooks.common_shares()
-            hooks.choose_slow_momentum(slow_momentum, swap_steps)
+            hooks.begin_batch(replace(hooks.step, number=hooks.step.number + 1, common_shares=hooks.common_shares()))
         return sites[0].correction.damping.factor
 
     part, number_bits = message(_CORRECTED_PART * bits)
     size = Size(round(part * Blocks(sites[0].vector).count), number_bits)
     swap_steps = max(math.log2(count), 1) / part  # a site's links take turns
     with ExitStack() as stack:
-        for site, hooks in zip(sites, all_hooks, strict=True):
-            stack.callback(hooks.close)
-            hooks.is_training, hooks.scale.workers, hooks.before_update = True, count, site.correction.apply
-            hooks.scale.steps, hooks.scale.has_sites = 0, is_corrected
-            hooks.scale.damping, hooks.before_clipping = site.correction.damping, site.correction.lend
-            site.vector.copies = hooks.copies
-            hooks.choose_slow_momentum(slow_momentum, swap_steps)
+        for site in sites:
+            stack.callback(site.hooks.close)
+            site.hooks.begin_batch(Step(workers=count, swap_steps=swap_steps, has_sites=is_corrected))
         yield gossip if count > 1 else lambda: 1.0

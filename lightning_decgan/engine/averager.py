@@ -86,15 +86,18 @@ class Averager:
     def take(self, mass: float) -> None:
         """Compute the average, in which this worker has the weight `mass`. All workers must call this."""
         steps = self._gossiper.totals.steps
-        swaps = self._peers.swaps
-        in_rounds = self._settings.plan.in_rounds
-        if not in_rounds:
-            swaps.close()
-        self._gossiper.settle()
-        if not in_rounds:
+        with self._exchanges.settled():
+            is_new = self._compute(mass, steps)
+        if self._peers.world.is_first and is_new:
+            self._report_distances(steps)
+        self._consensus.settle()
+
+    def _compute(self, mass: float, steps: int) -> bool:
+        """Compute the average, and return whether it differs from the last one."""
+        if self._settings.plan.weighs_by_work:
             self._freshness_watch.compare(steps)
         lag = self.lag
-        self._pacing.has_skipped = False
+        self._pacing.see_mean()
         if lag is Lag.STALE:
             mass *= STALE_MASS
             _log.warning(
@@ -120,11 +123,7 @@ class Averager:
             correct_means(self._layout.codebooks.values(), self._consensus.means, self._peers.collectives)
         if world.moment == (LAST, LAST, 0) and (world.is_outside or {*world.workers} - {*world.present()}):
             _log.warning("workers were disconnected during the final average, so their final weights may differ")
-        if not in_rounds:
-            swaps.open(in_rounds)
-        if world.is_first and is_new:
-            self._report_distances(steps)
-        self._consensus.settle()
+        return is_new
 
     def _report_distances(self, steps: int) -> None:
         distances = self._consensus.distances()

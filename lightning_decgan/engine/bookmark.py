@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from lightning_decgan.gossip.exchange.gossiper import Change, Gossiper
+from lightning_decgan.gossip.exchange.gossiper import Gossiper
 from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.optimizers.weight_copies import moving_along
 from lightning_decgan.gossip.progress.clock import BatchRecord
@@ -41,8 +41,7 @@ class Bookmark:
             return
         with self._weights.at(0) as file:
             saved = unpack(file)
-        with gossiper.reloads.updating(), moving_along([*map(dict, gossiper.vector.copies)]):
+        with gossiper.overwriting(), moving_along([*map(dict, gossiper.vector.copies)]):
             for name, tensor in gossiper.vector.all_tensors().items():
                 if name in saved and saved[name].shape == tensor.shape:  # a hook may have changed the model since
                     tensor.copy_(saved[name])
-        gossiper.changed.append(Change())

@@ -50,6 +50,7 @@ from lightning_decgan.engine.replicas import Replicas
 from lightning_decgan.engine.same_start import SameStart
 from lightning_decgan.gossip import EventLog
 from lightning_decgan.gossip.averaging.consensus import Consensus
+from lightning_decgan.gossip.correction.correction import Correction
 from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.isolation import Isolation
 from lightning_decgan.gossip.exchange.rounds import Tamper
@@ -57,13 +58,14 @@ from lightning_decgan.gossip.exchange.stall import StallWarning
 from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.model.layout import Layout
-from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.optimizers.weight_copies import moving_along
 from lightning_decgan.gossip.plan import Plan
 from lightning_decgan.gossip.progress.clock import BatchRecord, Clock, Position
 from lightning_decgan.gossip.progress.freshness import Freshness, FreshnessWatch
+from lightning_decgan.gossip.progress.lag_limit import LagLimit
 from lightning_decgan.gossip.progress.pacing import Pacing
+from lightning_decgan.gossip.step import Step
 from lightning_decgan.gossip.tensors.codebooks import start_together
 from lightning_decgan.gossip.workers.grouping import Grouping
 from lightning_decgan.gossip.workers.roster import Roster
@@ -117,13 +119,12 @@ class Engine:
         self._interrupt = interrupt
         self._same_start = same_start
         self._launcher = current_launcher()
-        mesh, world, collectives, swaps = peers
+        mesh, world, collectives, _ = peers
         module = training.modules()[0]
 
         # What is reported to the user.
         self.events = EventLog(mesh.worker, is_follower=lambda: not self.group.is_leader, label=mesh.label)
         self._recorder = Recorder(mesh, self.events)
-        self._drift = Drift(self.events, has_sites=lambda: bool(self._correction.share))
         self._isolation = Isolation(peers, self.events, settings.gossip_every)
         self._stall_warning = StallWarning(mesh, settings, self.events)
         self._slow_machine = SlowMachine(mesh, self.events, speaks=lambda: self._sites.is_first_of_machine)
@@ -134,22 +135,33 @@ class Engine:
         mesh.note(group=None)
         self.roster = Roster(mesh, self.events, self._sites.among)
         self._influence = Influence(peers, settings, self.group, self.roster)
-        self.clock = Clock(mesh, is_shared=False)
-        self.pacing = Pacing(peers, self.clock, self.roster)
+        lag_limit = LagLimit(mesh)
+        self.clock = Clock(mesh, is_shared=False, on_record=lag_limit.follow)
+        self.pacing = Pacing(peers, self.clock, self.roster, lag_limit)
         self._freshness = Freshness()
         self._freshness_watch = FreshnessWatch(self._freshness, mesh, self.roster, self.events, settings.gossip_every)
         self._batches_with_collectives = 0  # counts consecutive batches only
         self._has_corrected = False
+        self._gets_increments = False  # `form_group` finds out
         self._steps_before_batch = 0
         self._waited_seconds_before_batch = 0.0
         self._steps_at_failure: dict[int, int] = {}  # how far the run was when the script of each worker failed
 
         # The model, and what moves it.
         self._sharing = self._sites.sharing(module)
-        self.consensus = Consensus(training.modules, self._sites.sharing_in_training(module).kept_buffers)
-        declared_power = getattr(module, "gossip_lr_power", lambda optimizer: None)
-        scale = LearningRateScale(settings.lr_scale, lambda: world.is_first, declared_power)
-        self._optimizers = Optimizers(module, training.optimizers, scale, self._before_update)
+        kept_buffers = self._sites.sharing_in_training(module).kept_buffers
+        self._correction = Correction(training.optimizers)
+        self._drift = Drift(self.events, has_sites=lambda: bool(self._correction.share))
+        self._optimizers = Optimizers(
+            module,
+            training.optimizers,
+            settings.lr_scale,
+            slow_momentum=settings.slow_momentum,
+            damping=self._correction.damping,
+            should_log=lambda: world.is_first,
+            before_update=self._before_update,
+            before_clipping=self._correction.lend,
+        )
         self._gradients = Gradients(self.group, module, lambda: self._optimizers.is_training)
         # The layout must not change when a site joins.
         fixed_sharing = self._sharing.between_sites(settings.data == "own")
@@ -164,12 +176,11 @@ class Engine:
                 roster=self.roster,
                 freshness=self._freshness,
                 optimizers=self._optimizers,
+                correction=self._correction,
                 drift=self._drift,
                 recorder=self._recorder,
             )
             self._gossiper = self._exchanges.gossiper
-            self._correction = self._exchanges.correction
-            self._optimizers.before_clipping = self._correction.lend
             self._about = self._compare_workers(module)
         except BaseException:
             self._optimizers.close()
@@ -177,6 +188,8 @@ class Engine:
             raise
         self._replicas = Replicas(self.group, self._gradients, self._exchanges, self._optimizers, self._freshness)
         self._mixer = Mixer(self._exchanges, self._optimizers, self.group, self._replicas)
+        self._broadcasts = Broadcasts(module, peers, self._sites, self._layout, self.group, self.roster, own_buffers)
+        self.consensus = Consensus(training.modules, kept_buffers, self._broadcasts)
         self._averager = Averager(
             self.consensus,
             peers,
@@ -188,8 +201,6 @@ class Engine:
             freshness_watch=self._freshness_watch,
             drift=self._drift,
         )
-        self._broadcasts = Broadcasts(module, peers, self._sites, self._layout, self.group, self.roster, own_buffers)
-        self.consensus.broadcasts = self._broadcasts
         self.gradient_sync = self._gradients.sync
         self.measurements = Measurements(
             settings, self._exchanges, self._optimizers, self._recorder, self.roster, self.group
@@ -213,11 +224,13 @@ class Engine:
         )
         self._joiner = Joiner(parts, training, self._freshness_watch)
 
-        collectives.outlive_losses = self.plan.outlives_losses
-        collectives.only_root_waits = self.plan.only_root_waits
-        collectives.before = self._before_collective
-        collectives.after = self._after_collective
-        swaps.open(settings.plan.in_rounds)
+        collectives.follow_gossip(
+            self._before_collective,
+            self._after_collective,
+            outlive_losses=self.plan.outlives_losses,
+            only_root_waits=self.plan.only_root_waits,
+        )
+        self._exchanges.accept_swaps()
 
     def _compare_workers(self, module: Module) -> dict[str, Any]:
         """Raise an error if the workers differ; returns the description with which a joining worker compares itself."""
@@ -274,7 +287,7 @@ class Engine:
 
     def move_to(self, steps: int) -> None:
         """Set the number of steps, as after a skip, a join or a resume. Otherwise only `Gossiper.step` changes it."""
-        self._gossiper.totals.steps = steps
+        self._gossiper.move_to(steps)
 
     def form_group(self, scaler: Any = None) -> None:
         """Form this worker's group. Call this when it has described its data, and before it resumes or begins.
@@ -285,7 +298,7 @@ class Engine:
         grouping = Grouping(self._peers, self._settings, self._sites, self._gossiper.vector.device)
         on_machine, on_device = grouping.form(self.group)
         self.roster.follow_groups()
-        self._optimizers.gets_increments = self.plan.may_join or self.group.size < len(self._peers.world.workers)
+        self._gets_increments = self.plan.may_join or self.group.size < len(self._peers.world.workers)
         self._exchanges.follow_group(on_machine, on_device)
         self._gradients.watch_parameters()
 
@@ -322,15 +335,14 @@ class Engine:
             self._joiner.join(self._about)
         if not is_resumed:
             self._gossiper.exchange.begin_outer_step()
-        # An outer step moves the mean when its exchange is applied, and `Auto` may let exchanges finish late.
-        if self._settings.outer is not None or self._exchanges.may_use_auto or may_end_apart:
-            self._gossiper.may_be_late = True
         if self._optimizers.given:
             self._optimizers.scale.check_count(len(self._optimizers.given))
         if self._settings.buffers not in ("local", "own"):
             self._broadcasts.begin(self.steps)
         self._watch_updates()
-        self._gossiper.begin_timing()
+        # An outer step moves the mean when its exchange is applied, and `Auto` may let exchanges finish late.
+        may_be_late = self._settings.outer is not None or self._exchanges.may_use_auto or may_end_apart
+        self._gossiper.begin(may_be_late)
 
     # ---- a batch ----
 
@@ -340,33 +352,33 @@ class Engine:
         world.enter((*position, 0))
         self.update_members()
         self._exchanges.assign_codebook_restarts()
-        self._prepare_optimizers()
+        self._optimizers.begin_batch(self._decide_step())
         self._replicas.compare()
         self._gradients.watch_parameters()
         self.roster.stopwatch.start(self._gossiper.vector.device)
-        self._optimizers.stepped.clear()
         self._steps_before_batch = self.steps
         self._waited_seconds_before_batch = self._waited_seconds
 
-    def _prepare_optimizers(self) -> None:
-        """Tell the optimizers how to scale this batch's steps. The group's leader decides."""
-        optimizers, gossiper = self._optimizers, self._gossiper
-        own = *self._influence.factors(), gossiper.swap_steps, gossiper.has_jumped, optimizers.common_shares()
-        gossiper.has_jumped = self._freshness.is_stale  # gossip goes on replacing stale weights
-        decided = self._replicas.broadcast(NEXT_BATCH, own)
-        optimizers.pace_factor, optimizers.scale.workers, swap_steps, has_jumped, shares = decided
-        optimizers.scale.common_shares = shares
-        optimizers.is_training, optimizers.scale.has_sites = True, bool(self._correction.share)
-        optimizers.steps = optimizers.scale.steps = self.steps
-        if has_jumped:
-            optimizers.slow_momentum.forget()
-        optimizers.choose_slow_momentum(self._settings.slow_momentum, swap_steps)
+    def _decide_step(self) -> Step:
+        """Return what holds for the step that begins. The group's leader decides."""
+        has_jumped = self._gossiper.begin_batch(self._freshness.is_stale)
+        own = *self._influence.factors(), self._gossiper.swap_steps, has_jumped, self._optimizers.common_shares()
+        pace_factor, workers, swap_steps, has_jumped, common_shares = self._replicas.broadcast(NEXT_BATCH, own)
+        return Step(
+            number=self.steps,
+            workers=workers,
+            pace_factor=pace_factor,
+            common_shares=common_shares,
+            swap_steps=swap_steps,
+            has_jumped=has_jumped,
+            has_sites=bool(self._correction.share),
+            gets_increments=self._gets_increments,
+        )
 
     @property
     def _waited_seconds(self) -> float:
-        """How long this worker has waited for others so far. With rounds, a slower neighbour makes its gossip late."""
-        for_gossip = self._gossiper.totals.wait_seconds if self.plan.in_rounds else 0.0
-        return self._peers.collectives.seconds + self._broadcasts.seconds + for_gossip
+        """How long this worker has waited for others so far."""
+        return self._peers.collectives.seconds + self._broadcasts.seconds + self._gossiper.held_up_seconds
 
     def average_gradients(self, optimizer: Optimizer) -> None:
         """Average an optimizer's gradients in the group now, after a backward pass from before the group was formed."""
@@ -429,7 +441,7 @@ class Engine:
 
     def _exchange(self) -> None:
         """Count the step. The leader also finishes the last exchange, and hands a new snapshot to the gossip thread."""
-        self._freshness.count_step(self._optimizers.pace_factor)  # the snapshot takes this count of training along
+        self._freshness.count_step(self._optimizers.step.pace_factor)  # the snapshot takes this count of training along
         if not self.group.is_leader:
             self.move_to(self.steps + 1)
             return
@@ -466,7 +478,7 @@ class Engine:
         """
         collectives = self._peers.collectives
         roster = self.roster
-        self._optimizers.is_training = False
+        self._optimizers.end_batch()
         self._launcher.restart.note_batch(self.steps)
         has_stepped = self.steps > self._steps_before_batch
         waited_seconds = self._waited_seconds - self._waited_seconds_before_batch
@@ -493,11 +505,8 @@ class Engine:
 
     def gossip_while_idle(self) -> None:
         """Keep this worker's weights near the others' while it has no data to train on."""
-        steps = self.steps
         if self.group.is_leader:
-            self._gossiper.step()
-            self._gossiper.has_jumped = True
-        self.move_to(steps)  # no batch was trained
+            self._gossiper.step_while_idle()
         self._replicas.broadcast("the gossip without data", None)
 
     # ---- between batches ----
@@ -548,7 +557,7 @@ class Engine:
         chosen = self.group.ask("the choice of the next batch", choose)
         records = [BatchRecord(*fields) for fields in chosen]
         if records:
-            self.pacing.has_skipped = True
+            self.pacing.see_skip()
         return records
 
     def end_epoch(self) -> None:
@@ -645,7 +654,7 @@ class Engine:
 
     def end(self) -> None:
         """Announce that this worker has trained its last batch, so that no further worker joins."""
-        self._optimizers.is_training = False
+        self._optimizers.end_batch()
         if self.clock.is_shared:
             self.clock.flush()
             self.pacing.let_others_go_ahead()
@@ -749,7 +758,7 @@ class Engine:
                 with mesh.changed:
                     mesh.changed.wait(_PAUSE_POLL_SECONDS)
         if is_paused:
-            self._peers.swaps.open(has_rounds=False)
+            self._exchanges.accept_swaps()
 
     def _must_pause(self) -> bool:
         mesh = self._peers.mesh

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -19,11 +19,10 @@ from lightning_decgan.gossip.correction.correction import Correction
 from lightning_decgan.gossip.exchange.asynchronous import AsynchronousGossiper
 from lightning_decgan.gossip.exchange.bandwidth_check import BandwidthCheck
 from lightning_decgan.gossip.exchange.drift import Drift
-from lightning_decgan.gossip.exchange.gossiper import Change
 from lightning_decgan.gossip.exchange.pauses import Pauses
 from lightning_decgan.gossip.exchange.rounds import is_exact_on_device, uses_fragments
 from lightning_decgan.gossip.joining.front_end import Training
-from lightning_decgan.gossip.model.layout import Layout, caches
+from lightning_decgan.gossip.model.layout import Layout
 from lightning_decgan.gossip.model.memory import (
     check_fits,
     check_fits_device,
@@ -71,6 +70,7 @@ class Exchanges:
         roster: Roster,
         freshness: Freshness,
         optimizers: Optimizers,
+        correction: Correction,
         drift: Drift,
         recorder: Recorder,
     ) -> None:
@@ -86,7 +86,7 @@ class Exchanges:
         self._recorder = recorder
         mesh = peers.mesh
         self.origin = Origin()
-        self.correction = Correction(training.optimizers, optimizers.scale.damping)
+        self.correction = correction
         self.topology = settings.make_topology(mesh.place.workers)
         self._compression = settings.compression
         self._bandwidth_check: BandwidthCheck | None = None  # set while the run may still switch to `Auto`
@@ -106,8 +106,8 @@ class Exchanges:
                 self._bandwidth_check = BandwidthCheck(mesh, pauses)
                 self._needs_gpus = True
                 mesh.note(on_gpu=mesh.session)
-        layout.has_exact_buffers = self.may_use_auto
-        vector = layout.follow(vector)
+        self._has_exact_buffers = self.may_use_auto
+        vector = layout.follow(vector, self._has_exact_buffers)
         self._check_memory(vector, Sharers(), Sharers())  # before the buffers take it
         gossiper_class = Gossiper
         if not settings.plan.in_rounds:
@@ -162,15 +162,30 @@ class Exchanges:
         statuses = mesh.statuses(self._peers.world.present()).values()  # forming the groups has brought them up to date
         if self._needs_gpus and any(status.get("on_gpu") != mesh.session for status in statuses):
             self._bandwidth_check = None  # a worker on a CPU has none, and all must lay out their messages alike
-            self.layout.has_exact_buffers = False
+            self._has_exact_buffers = False
             self.update_layout()
         if not self._group.is_leader:
             self._bandwidth_check = None
-            self.origin.tensors = {}
+            self.origin.forget()
             self.gossiper.forget()
             self.gossiper.vector.free_device_memory()
             self.renew()
         self.gossiper.exchange.neighborhood.update()
+
+    def accept_swaps(self) -> None:
+        """Begin to accept the neighbours' swaps. Rounds are counted from 0 again."""
+        self._peers.swaps.open(self._settings.plan.in_rounds)
+
+    @contextmanager
+    def settled(self) -> Iterator[None]:
+        """Return a context in which no swap is applied at one end only. All workers must enter it."""
+        may_swap_any_time = not self._settings.plan.in_rounds
+        if may_swap_any_time:
+            self._peers.swaps.close()
+        self.gossiper.settle()
+        yield
+        if may_swap_any_time:
+            self.accept_swaps()
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's gossip state for a checkpoint."""
@@ -192,15 +207,10 @@ class Exchanges:
                 two neighbours send differences from a shared reference, and a new reference starts at these weights.
         """
         # The tensors that gossiped when the checkpoint was written must do so again, or its state would not fit.
-        self.layout.also = state.get("names", caches(self._training.modules()[0]))
-        if "names" in state:
-            self.layout.trained.add_names(state["names"])
-        self.layout.with_codebooks = "codebooks" in state
-        has_exact_buffers = self.layout.has_exact_buffers
-        self.layout.has_exact_buffers = "buffers" in state["exchange"]
-        self.update_layout()  # a callback may have unfrozen parameters by now
+        self.layout.resume(state.get("names"))
+        self._follow_layout(has_exact_buffers="buffers" in state["exchange"], with_codebooks="codebooks" in state)
         # A learning rate search may have advanced the round counter.
-        self._peers.swaps.open(self._settings.plan.in_rounds)
+        self.accept_swaps()
         self.assign_codebook_restarts()
         if self.may_use_auto and common is not None:
             self.origin.take(self.gossiper.vector, common)
@@ -212,8 +222,6 @@ class Exchanges:
         mismatch = self.gossiper.load_state_dict(state, mismatch)
         if "optimizers" in state and not mismatch:
             self._optimizers.load_state_dict(state["optimizers"])
-        self.layout.with_codebooks = True
-        self.layout.has_exact_buffers = has_exact_buffers
         # After this collective all workers continue with the same exchange number.
         mismatch = max(self._peers.collectives.gather_values("resuming", mismatch).values())
         if mismatch and self._peers.world.is_first:
@@ -233,13 +241,16 @@ class Exchanges:
     def see_batch(self) -> None:
         """Note the parameters that this worker has trained in the batch that is ending, or has heard of."""
         self.layout.trained.see_batch(self.gossiper.totals.steps + 1)
-        while self.gossiper.heard:
-            self.layout.trained.add_encoded(self.gossiper.heard.pop())
+        for trained in self.gossiper.take_heard():
+            self.layout.trained.add_encoded(trained)
 
     def update_layout(self) -> bool:
         """Replace the exchange if other tensors gossip now, as after a layer was unfrozen; returns whether they do."""
+        return self._follow_layout(self._has_exact_buffers)
+
+    def _follow_layout(self, has_exact_buffers: bool, with_codebooks: bool = True) -> bool:
         old = self.gossiper.vector
-        vector = self.layout.follow(old)
+        vector = self.layout.follow(old, has_exact_buffers, with_codebooks)
         if vector is old:
             return False
         self.gossiper.finish()  # the next outer step must start from the parameters with these increments applied
@@ -247,13 +258,10 @@ class Exchanges:
         self.gossiper.add_pending(
             [name for name, line in zip(old.names, old.layout, strict=True) if line not in staying]
         )
-        vector.pending = old.pending
         if self.may_use_auto:  # when a change by hand is found, the workers' values differ already
             tensors = vector.all_tensors()
             self.origin.expect({name: torch.zeros_like(tensors[name]) for name in self.layout.by_hand})
-        self.gossiper.vector = vector
-        self.gossiper.exchange = self._make_exchange(vector)
-        self.gossiper.changed = [Change()]
+        self.gossiper.use(vector, self._make_exchange(vector))
         return True
 
     def follow_run(self) -> None:
@@ -295,7 +303,8 @@ class Exchanges:
 
     def renew(self) -> None:
         """Replace the exchange with one that has no links yet."""
-        self.gossiper.exchange = self._make_exchange(self.gossiper.vector)
+        vector = self.gossiper.vector
+        self.gossiper.use(vector, self._make_exchange(vector))
 
     def assign_codebook_restarts(self) -> None:
         """Tell the codebooks whether this worker gossips for rank 0, as only that worker restarts unused codes."""

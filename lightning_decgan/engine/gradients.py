@@ -79,7 +79,7 @@ class Gradients:
 
     Attributes:
         sync: says for which modules the program has turned the averaging off.
-        missed_steps: the optimizer steps that other members have taken without this one. The caller resets it.
+        missed_steps: the optimizer steps that other members have taken without this one, until `end_step`.
         are_together: whether all members take the step for which `complete` was last called.
     """
 
@@ -128,6 +128,7 @@ class Gradients:
 
     def end_step(self) -> None:
         """Count a step of the group. All members must call this."""
+        self.missed_steps = 0
         self._pairs_passes = True
 
     def complete(self, optimizer: Optimizer, is_step: bool, value: Any = None) -> Any:

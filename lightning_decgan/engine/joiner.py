@@ -145,10 +145,9 @@ class Joiner:
         except RunEnded:
             current_launcher().restart.note_end()  # no worker should be restarted for a run that has ended
             raise
-        worker.peers.swaps.open(has_rounds=False)
-        worker.roster.note_changes(self._steps)
+        worker.exchanges.accept_swaps()
+        worker.roster.note_own_join(self._steps)
         worker.watch_updates()
-        worker.roster.is_new = True
         worker.publish_status()
         who = "this machine" if worker.group.size > 1 else "this worker"
         seconds = time.perf_counter() - began
@@ -191,16 +190,18 @@ class Joiner:
             "the start of a join", lambda: (freshness.is_catching_up, self._is_stranded)
         )
         if not is_new and not was_catching_up:
-            self._set_bookmark(self._training.batch_record())
+            self._set_bookmark(self._training.batch_record(), freshness.amount)
         age = self._copy(is_new, steps_apart)
+        amount = freshness.amount
         if age is not None:
-            freshness.amount = age.amount
-            self._set_bookmark(BatchRecord(*age.record))
+            amount = age.amount
+            self._set_bookmark(BatchRecord(*age.record), amount)
         elif self._bookmark is None:
-            self._set_bookmark(self._training.batch_record())
+            self._set_bookmark(self._training.batch_record(), amount)
         elif is_stranded and not worker.group.decide("a look for sources", lambda: bool(entry.sources(self._mesh))):
+            amount = self._bookmark.amount
             self._go_back()
-        freshness.is_stale = True
+        freshness.begin_join(amount)
         self._watch.publish()
         worker.peers.world.refresh()  # this worker may have another number
         worker.exchanges.follow_run()
@@ -208,8 +209,8 @@ class Joiner:
         self.announce_first_batch()
         assert self._bookmark is not None
         lacks_steps = clock.furthest.steps > self._bookmark.record.steps + _FRESH_STEPS
-        freshness.is_stale = age is None or age.is_stale or lacks_steps
-        freshness.is_catching_up = freshness.is_stale and (lacks_steps or bool(entry.sources(self._mesh)))
+        is_stale = age is None or age.is_stale or lacks_steps
+        freshness.end_join(is_stale, is_catching_up=is_stale and (lacks_steps or bool(entry.sources(self._mesh))))
         self._watch.compare(self._steps)
         worker.replicas.begin_anew()
         worker.replicas.broadcast("the end of a join", None)
@@ -220,11 +221,11 @@ class Joiner:
             )
             worker.events.add("dropped", step_before, None, detail)
 
-    def _set_bookmark(self, record: BatchRecord) -> None:
+    def _set_bookmark(self, record: BatchRecord, amount: float) -> None:
         worker = self._worker
         self._bookmark = None  # this deletes the earlier file
         gossiper = worker.gossiper if worker.group.is_leader else None
-        self._bookmark = Bookmark(self._training, gossiper, record, worker.freshness.amount)
+        self._bookmark = Bookmark(self._training, gossiper, record, amount)
 
     def _go_back(self) -> None:
         """Go back to the state with which this worker has joined."""
@@ -234,7 +235,6 @@ class Joiner:
             text = "%s goes back from step %d to step %d, and to the weights with which it has joined: %s"
             _log.warning(text, self._mesh.label(), self._steps, record.steps, entry.STRANDED)
         self._bookmark.restore()
-        self._worker.freshness.amount = self._bookmark.amount
         self._abandoned_step, self.own_record = self._steps, lambda: record
         self._worker.clock.begin_anew(self.own_record)
 
@@ -259,7 +259,7 @@ class Joiner:
         if form == "exact":
             return age
         release_freed_memory()
-        worker.pacing.has_skipped = True  # so its moving averages do not count in the next mean, which replaces them
+        worker.pacing.see_skip()  # so its moving averages do not count in the next mean, which replaces them
         if form == "small":
             return age._replace(is_stale=True)
         return None

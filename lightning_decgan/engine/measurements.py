@@ -62,7 +62,7 @@ class Measurements:
         extras = optimizers.scale.describe()
         if optimizers.slow_momentum.leads:
             extras.append("slow momentum")
-        if settings.corrects(self._roster.has_sites) and optimizers.scale.workers > 1:
+        if settings.corrects(self._roster.has_sites) and optimizers.step.workers > 1:
             extras.append("gradients corrected for the workers' different data")
         if (compression := self._exchanges.compression) not in (None, Exact()):
             extras.append(f"compression {compression}")

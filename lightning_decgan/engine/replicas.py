@@ -89,7 +89,6 @@ class Replicas:
             self._parameters.add_encoded(text)
         self._told_changes = self._parameters.changes
         missed = [steps for steps, _, _ in reports]
-        self._gradients.missed_steps = 0
         self._gradients.end_step()
         if any(missed):
             self._repair([steps == min(missed) for steps in missed], with_optimizers=True)
@@ -116,8 +115,7 @@ class Replicas:
         group = self._group
         gossiper = self._gossiper
         correction = self._correction
-        changed = gossiper.changed
-        gossiper.changed = []
+        changed = gossiper.take_changes()
         if group.size == 1:
             return value
         own = (

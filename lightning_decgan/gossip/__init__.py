@@ -16,6 +16,7 @@ optimizers/    what the user's optimizers do, and the factor on their learning r
 sharing/       what a worker may send of the program's state
 tensors/       where tensors are stored, on the CPU and on a GPU
 events.py      the log of what has happened to a worker
+step.py        what holds for one step
 
 Each part imports only from those below it.
 """

@@ -26,6 +26,7 @@ from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.settings import Settings
+from lightning_decgan.gossip.step import FinishedStep
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Fragments
 from lightning_decgan.gossip.workers.weighting import Weight, Weighting
 from lightning_decgan.peers.transport.speed import Speed, Speedometer
@@ -61,9 +62,9 @@ class Workers:
             for worker, (vector, swaps, log) in enumerate(zip(self.vectors, self.swaps, self.logs, strict=True))
         ]
         self.number = 0  # of the next exchange
+        self.step = FinishedStep(seconds=STEP)
         self.sent: dict[tuple[int, ...], list[int]] = defaultdict(list)  # bytes, by round and edge
         for worker, swaps in enumerate(self.swaps):
-            self.exchanges[worker].budget.step_seconds = STEP
             swaps.post = self._watch(worker, swaps.post)
 
     def _watch(self, worker, post):
@@ -81,7 +82,7 @@ class Workers:
 
         def run(worker: int) -> None:
             for number in range(self.number, self.number + steps):
-                self.exchanges[worker].prepare(number)
+                self.exchanges[worker].prepare(number, after=self.step)
                 self.exchanges[worker].run(number, number)
                 self.exchanges[worker].add_increments()
 
@@ -243,7 +244,7 @@ def settled_size(monkeypatch, bytes_a_second, training_load=1.0, core_share=1.0)
     monkeypatch.setattr(budget, "time", SimpleNamespace(**clocks))
     vector = FlatVector([("x", torch.zeros(1).expand(10**8))])
     codec, its, fragments = Auto().codec(vector, (0, 1), 0, 0), budget.Budget(EventLog(0), rounds=1), Fragments(vector)
-    its.step_seconds = 0.3
+    its.begin_exchange(FinishedStep(seconds=0.3))
     for step in range(4):
         its.spend(0.0)
         its.count_post(codec)
@@ -278,8 +279,8 @@ def test_links_that_come_to_share_a_round_take_turns_until_they_fit_into_a_devic
 def test_on_a_device_a_small_message_is_not_charged_for_reading_a_large_one(monkeypatch) -> None:
     monkeypatch.undo()
     codec = Auto().codec(FlatVector([("x", torch.zeros(1).expand(10**8))]), (0, 1), 0, 0)
-    its = budget.Budget(EventLog(0), rounds=1, device_bytes=10**9)
-    its.step_seconds, its.has_rounds = 0.3, False
+    its = budget.Budget(EventLog(0), rounds=1, device_bytes=10**9, keeps_swaps_open=True)
+    its.begin_exchange(FinishedStep(seconds=0.3))
     for _ in range(3):
         its.count_post(codec)
         its.end_exchange(0.0, busy_seconds=0.08, decoded_blocks=100_000)
@@ -377,8 +378,7 @@ def test_exact_messages_are_late_because_of_the_line_and_never_of_a_busy_process
 def test_rare_exchanges_have_larger_messages() -> None:
     workers = Workers(2)
     usual = workers.gossip(4, SLOWER)[-1]
-    for exchange in workers.exchanges:
-        exchange.budget.every = 8
+    workers.step = FinishedStep(seconds=STEP, every=8)
     assert 7 < workers.gossip(4, SLOWER)[-1] / usual < 9
     assert [exchange.allowed_delay for exchange in workers.exchanges] == [8, 8]
 

@@ -9,6 +9,7 @@ import torch
 
 from lightning_decgan.gossip import Exchange, FlatVector, Neighborhood
 from lightning_decgan.gossip.compression import Auto
+from lightning_decgan.gossip.step import FinishedStep
 from lightning_decgan.peers.transport.link import Link
 from lightning_decgan.peers.transport.speed import Speedometer
 from lightning_decgan.topology import Ring
@@ -31,12 +32,11 @@ def _gossip(peers):
     x = torch.randn(ELEMENTS, generator=torch.Generator().manual_seed(worker), dtype=torch.float32)
     start, vector = x.double(), FlatVector([("x", x)])
     exchange = Exchange(vector, Neighborhood(worker, Ring(2)), swaps, compression=Auto())
-    exchange.budget.step_seconds = 0.4
     for slow[0] in (False, True, False):
         while not sent or (sent[-1] > ELEMENTS * 1.1 if slow[0] else sent[-1] < 4 * ELEMENTS):
             if worker:
                 time.sleep(0.05)  # a late neighbour is no slow network
-            exchange.prepare(len(sent))
+            exchange.prepare(len(sent), after=FinishedStep(seconds=0.4))
             sent.append(exchange.run(len(sent), len(sent)).bytes_sent)
             exchange.add_increments()
             mesh.measure(1 - worker, every=0.0)

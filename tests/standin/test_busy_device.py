@@ -24,6 +24,7 @@ from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.budget import Budget
 from lightning_decgan.gossip.model import memory
 from lightning_decgan.gossip.optimizers.momentum import Momentum
+from lightning_decgan.gossip.step import FinishedStep
 from lightning_decgan.gossip.tensors import device
 from lightning_decgan.gossip.tensors.fragments import Fragments, Span
 from lightning_decgan.gossip.workers.weighting import Stopwatch
@@ -220,7 +221,8 @@ def swap_largest_fragment(mbit):
     """The most memory beside a model of 256 MB, when time is no limit."""
     vector = FlatVector([(str(n), torch.ones(1000, 1000, device=standin.load())) for n in range(64)])
     codec, budget = Auto().codec(vector, (0, 1), 0, 0), Budget(EventLog(0), 1, memory.most_fragment_bytes(256e6))
-    budget.step_seconds, fragments, model_bytes = 1.0, Fragments(vector), standin.used_bytes()
+    budget.begin_exchange(FinishedStep(seconds=1.0))
+    fragments, model_bytes = Fragments(vector), standin.used_bytes()
     budget.follow(codec, 1, Speed(mbit * 1e6 / 8, 0.0), 0)
     for number in range(2):
         standin.take_peak_bytes()

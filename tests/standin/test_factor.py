@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch import nn
 
-from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.optimizers.profile import profiles
+from lightning_decgan.gossip.step import Step
 from tests import standin
 from tests.distributed.workers import run_workers
 
@@ -28,10 +28,10 @@ def count(device, kind, tensors):
     for setting in (1.0, None):
         weights = nn.ParameterList(torch.ones(40, 2).to(device) for _ in range(tensors))
         optimizer = kind(weights, foreach=True)
-        with closing(Optimizers(weights, [optimizer].copy, LearningRateScale(setting))) as watch:
-            watch.is_training, watch.scale.workers = True, 4
-            for watch.steps in range(24):
-                if watch.steps == 8:
+        with closing(Optimizers(weights, [optimizer].copy, setting)) as watch:
+            for step in range(24):
+                watch.begin_batch(Step(number=step, workers=4))
+                if step == 8:
                     waits, kernels = standin.waits(), standin.kernels()
                 standin.compute(0.001)
                 torch.cat([*weights]).sum().backward()

@@ -1,23 +1,31 @@
 """One worker's optimizer, with the package's factor on its learning rate."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 
-from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
+from lightning_decgan.gossip.step import Step
 
 needs_decoupled_adam = pytest.mark.skipif(torch.__version__ < "2.7", reason="this torch's Adam cannot decouple")
 RATE = 0.01
+LATE_STEP = 256  # the factor has risen by then, and this step looks for tables with rare rows
 
 
 class Worker:
     """One of some workers, with a weight of 1 whose gradient is always 1. By default it has the full factor."""
 
-    def __init__(self, make, setting="auto", workers=4, pace_factor=1.0):
+    def __init__(self, make, setting="auto", workers=4, pace_factor=1.0, **more):
         self.module = torch.nn.ParameterList([torch.ones(1, dtype=torch.float64)])
         self.optimizer = make(self.module.parameters())
-        self.watch = Optimizers(self.module, lambda: [self.optimizer], LearningRateScale(setting, lambda: True))
-        self.watch.is_training, self.watch.scale.workers, self.watch.pace_factor = True, workers, pace_factor
+        self.watch = Optimizers(self.module, lambda: [self.optimizer], setting, should_log=lambda: True, **more)
+        self.watch.begin_batch(Step(number=LATE_STEP, workers=workers, pace_factor=pace_factor))
+
+    def begin_batch(self, **changes):
+        """Begin a batch whose step differs from the last one in these fields."""
+        self.watch.begin_batch(replace(self.watch.step, **changes))
+        return self
 
     def step(self, closure=None):
         """By how many times the rate the weight falls."""

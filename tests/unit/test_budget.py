@@ -10,6 +10,7 @@ from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.compression.line import Interval
 from lightning_decgan.gossip.exchange.budget import Budget
 from lightning_decgan.gossip.model.memory import most_fragment_bytes
+from lightning_decgan.gossip.step import FinishedStep
 from lightning_decgan.peers.transport.speed import Speed
 
 GIGABIT, LOOPBACK = Speed(125e6, 0.0005), Speed(1e9, 0.0001)
@@ -20,11 +21,22 @@ DCGAN = {"millions": 6, "step_seconds": 0.0134}
 class Worker:
     """A worker whose exchanges take `fixed_seconds`, and `block_seconds` for each block. Its neighbour is alike."""
 
-    def __init__(self, millions, step_seconds, spare_seconds=0, max_mbit=None, fixed_seconds=0.004, block_seconds=0):
+    def __init__(
+        self,
+        millions,
+        step_seconds,
+        spare_seconds=0,
+        max_mbit=None,
+        fixed_seconds=0.004,
+        block_seconds=0,
+        may_span=True,
+        **kind,
+    ):
         vector = FlatVector([("x", torch.zeros(1).expand(millions * 10**6))])
         self.codec = Auto(max_mbit).codec(vector, (0, 1), 0, 0)
-        self.budget = Budget(EventLog(0), 1, most_fragment_bytes(vector.size_bytes))
-        self.budget.step_seconds, self.budget.spare_seconds = step_seconds, spare_seconds
+        self.budget = Budget(EventLog(0), 1, most_fragment_bytes(vector.size_bytes), **kind)
+        self.step = FinishedStep(seconds=step_seconds, spare_seconds=spare_seconds, may_span=may_span)
+        self.budget.begin_exchange(self.step)
         self.fixed_seconds, self.block_seconds = fixed_seconds, block_seconds
 
     @property
@@ -37,7 +49,7 @@ class Worker:
 
     @property
     def mbit(self):
-        return 8e-6 * self.codec.size.bytes / (self.budget.interval_steps * self.budget.step_seconds)
+        return 8e-6 * self.codec.size.bytes / (self.budget.interval_steps * self.step.seconds)
 
     def exchange(self, speed, times=12):
         for _ in range(times):
@@ -51,8 +63,9 @@ class Worker:
 
 @pytest.mark.parametrize("has_rounds", [True, False])
 def test_a_fixed_cost_does_not_keep_messages_small(has_rounds):
-    worker = Worker(**GPT, max_mbit=1000, fixed_seconds=0.009)
-    worker.budget.has_rounds, worker.budget.may_send_ahead = has_rounds, not has_rounds
+    worker = Worker(
+        **GPT, max_mbit=1000, fixed_seconds=0.009, keeps_swaps_open=not has_rounds, may_send_ahead=not has_rounds
+    )
     for times in (3, 20):
         worker.exchange(LOOPBACK, times)
         assert (worker.codec.size.bits, worker.budget.interval_steps) == (1, 1)
@@ -73,8 +86,7 @@ def test_an_exchange_spans_steps_that_are_too_short_for_the_host_and_then_holds_
 
 
 def test_an_exchange_that_the_next_gradient_waits_for_spans_no_steps():
-    worker = Worker(**DCGAN, max_mbit=1000)
-    worker.budget.may_span = False
+    worker = Worker(**DCGAN, max_mbit=1000, may_span=False)
     assert worker.exchange(LOOPBACK).budget.interval_steps == 1
 
 

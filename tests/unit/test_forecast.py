@@ -11,9 +11,9 @@ from torch.optim import Adam, AdamW
 
 from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.exchange.forecast import Forecast
-from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
+from lightning_decgan.gossip.step import Step
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Fragments, Span
 from lightning_decgan.optim import OptimisticAdam
 
@@ -31,8 +31,9 @@ def forecast_in_updates(make=Adam, links=1, blocks=2, has_gradient=lambda step: 
     weight = nn.Parameter(torch.zeros(BLOCKS * BLOCK, dtype=torch.float64))
     optimizer = make([weight], betas=(beta, 0.999), eps=1e-20, weight_decay=0)
     snapshot, turns = Fragments(FlatVector([("weight", weight)])), [Link(blocks) for _ in range(links)]
-    with closing(Optimizers(nn.ParameterList([weight]), lambda: [optimizer], LearningRateScale(2.0))) as hooks:
-        hooks.is_training, forecast = True, Forecast(hooks.momentum)
+    with closing(Optimizers(nn.ParameterList([weight]), lambda: [optimizer], 2.0)) as hooks:
+        hooks.begin_batch(Step())
+        forecast = Forecast(hooks.momentum)
         for step in range(120):
             before = weight.detach().clone()
             weight.grad = 1 + torch.rand_like(weight) if has_gradient(step) else None

@@ -298,7 +298,7 @@ def test_other_parameters_are_taken_up_after_what_is_in_flight_has_landed() -> N
         gossiper.step()
         assert x.tolist() == [float(worker)] * SIZE
         gossiper.finish()
-        gossiper.vector, gossiper.exchange = lay_out(("x", x), ("y", y))
+        gossiper.use(*lay_out(("x", x), ("y", y)))
         assert x.tolist() == [0.5] * SIZE
         gossiper.step()
         gossiper.finish()

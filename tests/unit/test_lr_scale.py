@@ -12,8 +12,10 @@ from torch import nn
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
 from lightning_decgan import DecentralizedGANModule, DecentralizedGossipStrategy, OptimisticAdam, OptimisticSOAP
-from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
+from lightning_decgan.gossip.optimizers.damping import Damping
+from lightning_decgan.gossip.optimizers.lr_scale import RISING_STEPS
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
+from lightning_decgan.gossip.step import Step
 from lightning_decgan.gossip.workers.weighting import Work, weigh
 from lightning_decgan.optim import ExtraAdam, ExtraSGD
 from tests.unit.scaled_optimizers import (
@@ -126,7 +128,6 @@ def test_the_limit_of_torchs_clipping_gets_the_factor_for_sgd(worker, clip, make
         return weight.grad.item()
 
     one = worker(make, setting)
-    one.watch.steps = 1
     assert clipped(one.module[0]) == pytest.approx(limit, abs=1e-5)
     assert clipped(torch.nn.Parameter(torch.ones(1))) == pytest.approx(0.25, abs=1e-5)
     one.watch.close()
@@ -141,7 +142,7 @@ def steps_after(clip, one, sizes):
         (size * weight).sum().backward()
         clip(weight)
         one.optimizer.step()
-        one.watch.steps += 1
+        one.begin_batch(number=one.watch.step.number + 1)
         steps.append((before - weight.item()) / RATE)
     return steps
 
@@ -193,13 +194,12 @@ def players(setting, module=None, stored=None, has_sites=False):
     module = module or torch.nn.ParameterList([torch.ones(1, dtype=torch.float64) for _ in range(2)])
     optimizers = [adam([weight]) for weight in module] if isinstance(module, torch.nn.ParameterList) else None
     optimizers = optimizers or module.configure_optimizers()
-    scale = LearningRateScale(setting, declared_power=getattr(module, "gossip_lr_power", lambda optimizer: None))
-    with closing(Optimizers(module, optimizers.copy, scale)):
-        scale.workers, scale.has_sites = 16, has_sites
+    with closing(Optimizers(module, optimizers.copy, setting)) as watch:
+        watch.begin_batch(Step(number=RISING_STEPS, workers=16, has_sites=has_sites))
         stored = {} if stored is None else stored
         for optimizer in optimizers:
             optimizer.param_groups[0].update(stored)
-        factors = [scale.factors(optimizer)[0] for optimizer in optimizers]
+        factors = [watch.scale.factors(optimizer)[0] for optimizer in optimizers]
         stored |= {key: value for key, value in optimizers[0].param_groups[0].items() if key.startswith("gossip_")}
         return factors
 
@@ -258,7 +258,7 @@ def train_on_noise(watch, common_share, steps):
     """Give all parameters gradients whose squares have this share in common; return the factor of the last step."""
     (optimizer,) = watch.all()
     for _ in range(steps):
-        watch.scale.common_shares = watch.common_shares()
+        watch.begin_batch(Step(number=RISING_STEPS, workers=16, common_shares=watch.common_shares()))
         for place, weight in enumerate(optimizer.param_groups[0]["params"], start=1):
             noise = torch.randn(weight.shape)
             common = torch.randn(weight.shape, generator=torch.Generator().manual_seed(place))
@@ -270,8 +270,7 @@ def train_on_noise(watch, common_share, steps):
 @contextmanager
 def sixteen_workers(setting=None):
     weights = nn.ParameterList(torch.zeros(8, 4, 2, 2).to(memory_format=torch.channels_last) for _ in range(32))
-    with closing(Optimizers(weights, [adam(weights)].copy, LearningRateScale(setting))) as watch:
-        watch.is_training, watch.scale.workers, watch.steps = True, 16, 10
+    with closing(Optimizers(weights, [adam(weights)].copy, setting)) as watch:
         yield watch
 
 
@@ -318,8 +317,8 @@ def test_an_optimizer_that_holds_nothing_of_the_module_is_left_alone(worker):
 def test_the_log_tells_the_factor_and_tells_it_again_when_workers_have_come(worker, caplog):
     one = worker(adam, workers=1)
     with caplog.at_level(logging.INFO):
-        for one.watch.scale.workers in (1, 2, 2, 2.1, 4, 4):
-            one.step()
+        for workers in (1, 2, 2, 2.1, 4, 4):
+            one.begin_batch(workers=workers).step()
     assert [line.partition(";")[0] for line in caplog.messages] == [
         "the steps of Adam are scaled by 1.4, as DDP's batch would be 2 times as large",
         "the steps of Adam are scaled by 2, as DDP's batch would be 4 times as large",
@@ -342,7 +341,7 @@ def test_a_resumed_optimizer_has_the_factor_only_if_it_began_with_it_or_the_user
 @pytest.mark.parametrize(("setting", "factors"), [(None, [1.01, 1.25, 2]), ("auto", [1.03, 1.75, 4]), (3.0, [3] * 3)])
 def test_the_factor_rises_in_the_first_hundred_steps_of_the_run_unless_it_is_a_number(worker, setting, factors):
     one = worker(adam, setting, workers=16)
-    assert [one.step() for one.watch.scale.steps in (0, 24, 100)] == factors
+    assert [one.begin_batch(number=number).step() for number in (0, 24, 100)] == factors
 
 
 @pytest.mark.parametrize(
@@ -351,8 +350,7 @@ def test_the_factor_rises_in_the_first_hundred_steps_of_the_run_unless_it_is_a_n
     ids=["while it rises", "by a loop that counts from zero", "from a release without the rise"],
 )
 def test_a_resumed_factor_does_not_fall_back(worker, saved_at, stored, resumed_at, factor):
-    earlier, resumed = worker(adam), worker(adam)
-    earlier.watch.scale.steps, resumed.watch.scale.steps = saved_at, resumed_at
+    earlier, resumed = worker(adam).begin_batch(number=saved_at), worker(adam).begin_batch(number=resumed_at)
     earlier.step()
     earlier.optimizer.param_groups[0].update(stored)
     resumed.optimizer.load_state_dict(earlier.optimizer.state_dict())
@@ -408,8 +406,7 @@ def test_an_optimizers_own_change_of_its_rate_stays_and_its_steps_get_the_factor
 
 @pytest.mark.parametrize("make", [adam, Wrapper])
 def test_the_reported_rate_is_the_one_that_the_step_has_used(worker, make):
-    slow = worker(make, workers=4, pace_factor=3.0)
-    slow.watch.scale.damping.factor = 0.25
+    slow = worker(make, workers=4, pace_factor=3.0, damping=Damping(factor=0.25))
     moved = slow.step()
     assert moved == 2 * 3 * 0.25
     assert slow.watch.used_rates() == {"lr-Adam": pytest.approx(moved * RATE)}

@@ -9,9 +9,10 @@ from torch import nn
 from torch.nn.utils import prune
 
 from lightning_decgan import OptimisticAdam
-from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
+from lightning_decgan.gossip.step import Step
 from lightning_decgan.gossip.tensors.vector import FlatVector
+from tests.unit.scaled_optimizers import LATE_STEP
 
 RATE, FACTOR, STEPS = 0.01, 4, 25
 
@@ -23,13 +24,11 @@ class Run:
         self.module = module or nn.ParameterList([torch.zeros(1, dtype=torch.float64)])
         self.weight = next(self.module.parameters())
         self.optimizers = [make([weight], lr=RATE, **{"eps": 1e-30} | settings) for weight in self.module.parameters()]
-        self.watch = Optimizers(self.module, self.optimizers.copy, LearningRateScale(setting))
-        self.watch.is_training, self.watch.scale.workers = True, FACTOR**2
-        self.slow_momentum = slow_momentum
+        self.watch = Optimizers(self.module, self.optimizers.copy, setting, slow_momentum=slow_momentum)
 
-    def step(self, gradient=1.0, swap_steps=1):
+    def step(self, gradient=1.0, swap_steps=1, number=LATE_STEP):
         """Return by how many times the rate the weight falls."""
-        self.watch.choose_slow_momentum(self.slow_momentum, swap_steps)
+        self.watch.begin_batch(Step(number=number, workers=FACTOR**2, swap_steps=swap_steps))
         before = self.weight.detach().clone()
         self.weight.grad = gradient if torch.is_tensor(gradient) else torch.full_like(before, gradient)
         self.optimizers[0].step()
@@ -224,10 +223,10 @@ def test_the_default_factor_is_lower_only_for_common_rows():
 def test_a_parameter_whose_rows_are_trained_rarely_counts_as_an_embedding(run, shape):
     def last_move(module):
         one = run(module=module, slow_momentum=False)
-        for one.watch.steps in range(40):
+        for row in range(40):
             gradient = torch.zeros_like(one.weight)
-            gradient[one.watch.steps] = 1
-            move = one.step(gradient)
+            gradient[row] = 1
+            move = one.step(gradient, number=row)
         return move[-1].mean().item()
 
     embedding = nn.Embedding.from_pretrained(torch.zeros(40, 1).double(), freeze=False)

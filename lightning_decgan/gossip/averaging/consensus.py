@@ -64,23 +64,26 @@ class Consensus(StoredMean):
     Args:
         modules: returns the model, followed by the moving averages of it that callbacks swap in.
         kept_buffers: gets these modules, and returns the ids of the buffers that must not be sent.
+        broadcasts: makes buffers equal before they are averaged.
 
     Attributes:
         distance: `sqrt(mean_i |x_i - x_mean|^2)` over parameters when the average was last taken, or `None`.
         relative_distance: the same divided by `|x_mean|`, or `None`.
         is_for_good: whether the worker has no more use for its own weights, as the training ends. On a slow line the
             average then replaces them in `settle`, which saves a copy of the model.
-        broadcasts: makes buffers equal before they are averaged.
     """
 
     def __init__(
-        self, modules: Callable[[], list[Module]], kept_buffers: Callable[..., Collection[int]] = lambda *_: ()
+        self,
+        modules: Callable[[], list[Module]],
+        kept_buffers: Callable[..., Collection[int]] = lambda *_: (),
+        broadcasts: BufferBroadcasts | None = None,
     ) -> None:
         super().__init__(Inventory(modules, kept_buffers))
         self.distance: float | None = None
         self.relative_distance: float | None = None
         self.is_for_good = False
-        self.broadcasts: BufferBroadcasts | None = None
+        self._broadcasts = broadcasts
 
     # In inference mode the averages could not be written to outside of Lightning's evaluation.
     @torch.inference_mode(False)
@@ -120,10 +123,10 @@ class Consensus(StoredMean):
         if group.is_leader and not collectives.is_alone:
             parameters = {name: tensor for name, tensor in tensors.items() if isinstance(tensor, Parameter)}
             own_report = own_report._replace(zeros=describe_zeros(parameters))
-        has_news = self.broadcasts is not None and not collectives.is_alone and self.broadcasts.has_news()
+        has_news = self._broadcasts is not None and not collectives.is_alone and self._broadcasts.has_news()
         left_out, reports = self._compare(tensors, collectives, own_report._replace(has_news=has_news))
-        if self.broadcasts is not None and any(report.has_news for report in reports.values()):
-            self.broadcasts.make_equal()
+        if self._broadcasts is not None and any(report.has_news for report in reports.values()):
+            self._broadcasts.make_equal()
             left_out, reports = self._compare(tensors, collectives, own_report)
         last_means = {report.last_mean for report in reports.values()}
         if len(last_means) == 1 and None not in last_means and self._left_out is not None:

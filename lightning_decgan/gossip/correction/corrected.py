@@ -59,7 +59,7 @@ class _Correcting(Exchange, ABC):
         self._correction.begin_anew()
 
     @override
-    def prepare(self, number: int, has_snapshot: bool = True) -> None:
+    def _take_snapshot(self, number: int, has_snapshot: bool) -> None:
         began = time.thread_time()
         self._offers = {neighbor: offers for neighbor, offers in self._offers.items() if neighbor in self._awaited()}
         if self._correction.share:
@@ -67,7 +67,7 @@ class _Correcting(Exchange, ABC):
                 previous = self._offers.get(link.neighbor, [])[-1:]
                 self._offers[link.neighbor] = [*previous, self._correction.offer(link, stake)]
         self.budget.spend(time.thread_time() - began)
-        super().prepare(number, has_snapshot)
+        super()._take_snapshot(number, has_snapshot)
 
     @override
     def _post(self, link: Link, number: int, point: Buffer, head: Head, appendix: Tensor | None = None) -> None:
@@ -83,8 +83,6 @@ class _Correcting(Exchange, ABC):
     def _add(self, link: Link, arrived: Arrived, point: Buffer, weight: float, tally: Tally) -> bool:
         head = Head(*arrived.head)
         end = len(arrived.payload) - head.appendix_bytes
-        further_bytes = link.sent.appendix_bytes + link.posted.buffer_bytes
-        self.budget.codec_part = 1 / (1 + further_bytes / max(link.message_bytes, 1))
         increments = self._buffer_for_difference(tally)
         if not super()._add(link, Arrived(arrived.head, arrived.payload[:end]), point, weight, tally):
             return False
@@ -97,11 +95,11 @@ class _Correcting(Exchange, ABC):
         return True
 
     @override
-    def add_increments(self, targets: Targets | None = None) -> None:
+    def add_increments(self, targets: Targets | None = None, unless: Tensor | None = None) -> None:
         began = time.thread_time()
         self._correction.learn()
         self.budget.spend(time.thread_time() - began)
-        super().add_increments(targets)
+        super().add_increments(targets, unless)
 
 
 class CorrectedExchange(_Correcting, AsynchronousExchange):

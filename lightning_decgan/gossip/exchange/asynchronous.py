@@ -33,6 +33,8 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future, wait
 from typing import Any, override
 
+from torch import Tensor
+
 from lightning_decgan.gossip.exchange.gossiper import Gossiper
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
@@ -40,7 +42,6 @@ from lightning_decgan.gossip.exchange.outliers import OutlierFilter
 from lightning_decgan.gossip.exchange.report import GossipReport, Tally
 from lightning_decgan.gossip.exchange.rounds import Exchange, Tamper
 from lightning_decgan.gossip.progress.freshness import STALE_MASS, Freshness
-from lightning_decgan.gossip.tensors.fragments import Fragments
 from lightning_decgan.gossip.tensors.vector import Targets
 from lightning_decgan.gossip.workers.weighting import Weight, Weighting
 from lightning_decgan.peers.protocols.swaps import Arrived
@@ -65,6 +66,8 @@ class AsynchronousExchange(Exchange):
         freshness: how much training this worker's weights hold. Swaps average it, and may find that it is too little.
     """
 
+    _keeps_swaps_open = True
+
     def __init__(
         self,
         weighting: Callable[[], Weighting],
@@ -76,9 +79,6 @@ class AsynchronousExchange(Exchange):
         super().__init__(*settings, **more)
         self._weighting = weighting
         self._fast = fast
-        self._exact.outlast_snapshot = True
-        self.budget.has_rounds = False
-        self.budget.may_send_ahead = isinstance(self.snapshot, Fragments)
         self._planned: dict[int, float] = {}  # the stake of each swap that is about to be posted, by neighbour
         self._open: dict[int, list[float]] = {}  # this worker's mass when it posted each unanswered swap, by neighbour
         self._mass = 1.0
@@ -115,14 +115,13 @@ class AsynchronousExchange(Exchange):
         self._open = {}
 
     @override
-    def add_increments(self, targets: Targets | None = None) -> None:
-        super().add_increments(targets)
-        own = self._freshness
-        own.amount += self._amount_increment
-        own.gap = self._accepted_gap
+    def add_increments(self, targets: Targets | None = None, unless: Tensor | None = None) -> None:
+        super().add_increments(targets, unless)
         has_caught_up = any(passes >= 1 for passes in self._replaced.values())
-        own.is_stale = (own.is_stale and not has_caught_up) or own.amount < self._least_fresh_amount
-        if has_caught_up or not own.is_stale:
+        self._freshness.see_exchange(
+            self._amount_increment, self._accepted_gap, self._least_fresh_amount, has_caught_up
+        )
+        if has_caught_up or not self._freshness.is_stale:
             self._replaced.clear()
 
     def plan(self, is_due: bool) -> bool:
@@ -330,6 +329,11 @@ class AsynchronousGossiper(Gossiper):
     @override
     def _adds_at_once(self) -> bool:
         return not self.overlap or self.exchange.is_slow
+
+    @property
+    @override
+    def held_up_seconds(self) -> float:
+        return 0.0  # no step waits for a slower worker
 
     @override
     def _is_exchange_due(self, step: int) -> bool:

@@ -17,6 +17,7 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, NamedTuple
 
 from lightning_decgan.gossip.compression.line import Interval, Line, Size
+from lightning_decgan.gossip.step import FinishedStep
 from lightning_decgan.gossip.tensors.device import LEAD_PART
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks
 
@@ -69,25 +70,24 @@ class Budget:
         rounds: the number of rounds in an exchange.
         device_bytes: the memory for the fragments of one exchange if a device such as a GPU processes them; None if the
             CPU does. It holds the snapshot first, and then the increments. Open swaps wait packed in main memory.
-
-    Attributes:
-        step_seconds: the duration of a batch; 0 until it is known.
-        spare_seconds: the part of it that the host does not need, because it waits for its device.
-        every: the least number of batches from one exchange to the next.
-        may_span: whether an exchange may take more batches than that.
-        has_rounds: whether a swap begins only after the previous one has ended. Otherwise latencies overlap, and do not
+        keeps_swaps_open: whether a swap may begin before the previous one has ended. Latencies then overlap, and do not
             reduce the message size.
         may_send_ahead: whether a link may have a second open swap.
-        codec_part: the fraction of a message's bytes that are the codec's; the rest is for sites and buffers.
     """
 
-    def __init__(self, events: EventLog, rounds: int, device_bytes: int | None = None) -> None:
+    def __init__(
+        self,
+        events: EventLog,
+        rounds: int,
+        device_bytes: int | None = None,
+        *,
+        keeps_swaps_open: bool = False,
+        may_send_ahead: bool = False,
+    ) -> None:
         self._events, self._rounds, self._device_bytes = events, rounds, device_bytes
-        self.step_seconds = self.spare_seconds = 0.0
-        self.every, self.codec_part = 1, 1.0
-        self.may_span = True
+        self._keeps_swaps_open, self._may_send_ahead = keeps_swaps_open, may_send_ahead
+        self._step = FinishedStep()  # the step after which the last exchange has begun
         self._interval = Interval()
-        self.has_rounds, self.may_send_ahead = True, False
         self._costs = deque[_Cost](maxlen=_EXCHANGES)
         self._spent_seconds, self._blocks, self._links = 0.0, 0, 0  # summed since the last entry in `_costs`
         self._is_remote = deque[bool](maxlen=_MESSAGES)  # whether each recent message has left the machine
@@ -103,7 +103,7 @@ class Budget:
     @property
     def interval_steps(self) -> int:
         """The number of batches from one exchange to the next."""
-        return max(self.every, self._interval.steps)
+        return max(self._step.every, self._interval.steps)
 
     def spend(self, core_seconds: float) -> None:
         """Add CPU time that the training thread has spent on an exchange. Call this on that thread."""
@@ -117,8 +117,9 @@ class Budget:
         if self._device_bytes is None:  # a device would have gone on with its batch
             self._pauses.append(steps)
 
-    def begin_exchange(self) -> None:
-        """Note that the training thread starts an exchange."""
+    def begin_exchange(self, after: FinishedStep) -> None:
+        """Note that the training thread starts an exchange after this step. No other exchange may be running."""
+        self._step = after
         self._began = time.perf_counter()
         self._windows.append(math.inf)
 
@@ -145,7 +146,15 @@ class Budget:
         """Return how many blocks the snapshot or the increments of one exchange may hold."""
         return math.inf if self._device_bytes is None else self._device_bytes / (BLOCK * blocks.dtype.itemsize)
 
-    def follow(self, codec: AutoCodec, neighbor: int, speed: Speed | None, step: int, all_links: int = 1) -> None:
+    def follow(
+        self,
+        codec: AutoCodec,
+        neighbor: int,
+        speed: Speed | None,
+        step: int,
+        all_links: int = 1,
+        codec_part: float = 1.0,
+    ) -> None:
         """Pass a link's measured speed and the compute limit to its codec, and log large changes of message size.
 
         Args:
@@ -154,26 +163,29 @@ class Budget:
             speed: the link's bandwidth and latency; None until they are measured.
             step: the number of batches so far, for the log.
             all_links: the most links in a round, which share the device's memory. Without rounds they take turns.
+            codec_part: the fraction of a message's bytes that are the codec's; the rest is for sites and buffers.
         """
-        if speed is None or not self.step_seconds:
+        if speed is None or not self._step.seconds:
             return
         cost = self._usual_cost()
-        line = Line(speed.bytes_a_second, speed.latency_seconds, self.step_seconds, cost.busy_seconds, self.every)
-        usable_line = self._usable(line)
+        line = Line(
+            speed.bytes_a_second, speed.latency_seconds, self._step.seconds, cost.busy_seconds, self._step.every
+        )
+        usable_line = self._usable(line, codec_part)
         remote_part = (sum(self._is_remote) + 1) / (len(self._is_remote) + 1)  # errs upwards, and is never zero
-        links = remote_part * cost.links / self.codec_part  # `max_mbit` is divided among these
+        links = remote_part * cost.links / codec_part  # `max_mbit` is divided among these
         if self._device_bytes is None:
             most_blocks = self._blocks_on_cpu(cost)
-            wanted_steps = self.every
+            wanted_steps = self._step.every
         else:
-            blocks_in_memory = self.most_blocks(codec.blocks) / (all_links if self.has_rounds else 1)
+            blocks_in_memory = self.most_blocks(codec.blocks) / (1 if self._keeps_swaps_open else all_links)
             most_blocks = min(self._blocks_in_time() / cost.links, blocks_in_memory)
             wanted_steps = self._steps_that_fill(
                 usable_line._replace(every=self._steps_for(cost)), codec, links, most_blocks
             )
         self._choose_interval(wanted_steps, codec.their_interval)
         usable_line = usable_line._replace(every=self.interval_steps)
-        codec.follow(usable_line, most_blocks, links, self.may_send_ahead, self._interval.age)
+        codec.follow(usable_line, most_blocks, links, self._may_send_ahead, self._interval.age)
         self._log(codec, neighbor, line, speed, step)
 
     def _usual_cost(self) -> _Cost:
@@ -189,27 +201,27 @@ class Budget:
             busy_seconds=statistics.median(cost.busy_seconds for cost in costs[-_STEADY:]),
         )
 
-    def _usable(self, line: Line) -> Line:
+    def _usable(self, line: Line, codec_part: float) -> Line:
         """Return the part of a measured line that the codec's messages can use."""
-        paused_part = min(statistics.median_low([*self._pauses] or [0.0]) / self.every, _MOST_PART)
-        rate = (1 + paused_part) * self.codec_part * line.bytes_a_second / self._rounds
+        paused_part = min(statistics.median_low([*self._pauses] or [0.0]) / self._step.every, _MOST_PART)
+        rate = (1 + paused_part) * codec_part * line.bytes_a_second / self._rounds
         if self._device_bytes is not None:
             rate = min(rate, _HOST_BYTES_A_SECOND)
-        if not self.has_rounds:
+        if self._keeps_swaps_open:
             return line._replace(bytes_a_second=rate, latency_seconds=0.0, busy_seconds=0.0)
         line = line._replace(bytes_a_second=rate, latency_seconds=self._rounds * line.latency_seconds)
         if self._device_bytes is None:
             return line
         # If a collective follows most exchanges, the device stands still for as long as a message takes beyond it.
         free_seconds = statistics.median_high([*self._windows]) - line.latency_seconds - line.busy_seconds
-        most_seconds = max(free_seconds, _LEAST_WINDOW * self.step_seconds)
-        return line._replace(lead_seconds=LEAD_PART * self.step_seconds, most_seconds=most_seconds)
+        most_seconds = max(free_seconds, _LEAST_WINDOW * self._step.seconds)
+        return line._replace(lead_seconds=LEAD_PART * self._step.seconds, most_seconds=most_seconds)
 
     def _blocks_on_cpu(self, cost: _Cost) -> float:
         """Return how many blocks of one link a CPU can process without holding up the training."""
         if not cost.core_seconds:
             return math.inf
-        interval_seconds = self.interval_steps * self.step_seconds
+        interval_seconds = self.interval_steps * self._step.seconds
         growth = core_seconds(interval_seconds) / cost.core_seconds
         if self._is_core_idle:  # wall time counts too, as other processes may want that core
             growth = max(growth, _MOST_PART * interval_seconds / max(cost.core_seconds, cost.busy_seconds))
@@ -220,7 +232,7 @@ class Budget:
 
         A quick exchange says nothing about that, because its time may not depend on its size at all.
         """
-        allowed_seconds = _MOST_PART * self._intervals()[-1] * self.step_seconds
+        allowed_seconds = _MOST_PART * self._intervals()[-1] * self._step.seconds
         costs = [*self._costs][-_IN_A_ROW:]
         if len(costs) < _IN_A_ROW or any(cost.busy_seconds <= allowed_seconds / 2 for cost in costs):
             return math.inf
@@ -229,16 +241,16 @@ class Budget:
 
     def _intervals(self) -> list[int]:
         """Return the steps that an exchange on a GPU may span. They double, as the bits of a message do."""
-        intervals = [self.every]
-        most_steps = min(_MOST_INTERVAL_STEPS, _MOST_INTERVAL_SECONDS / self.step_seconds)
-        while self.may_span and 2 * intervals[-1] <= most_steps:
+        intervals = [self._step.every]
+        most_steps = min(_MOST_INTERVAL_STEPS, _MOST_INTERVAL_SECONDS / self._step.seconds)
+        while self._step.may_span and 2 * intervals[-1] <= most_steps:
             intervals.append(2 * intervals[-1])
         return intervals
 
     def _steps_for(self, cost: _Cost) -> int:
         """Return the shortest interval in which a GPU and its host have the time for an exchange of this cost."""
-        host_seconds = _HOST_PART * self.step_seconds + self.spare_seconds / 2
-        least_steps = max(cost.core_seconds / host_seconds, cost.busy_seconds / (_MOST_PART * self.step_seconds))
+        host_seconds = _HOST_PART * self._step.seconds + self._step.spare_seconds / 2
+        least_steps = max(cost.core_seconds / host_seconds, cost.busy_seconds / (_MOST_PART * self._step.seconds))
         intervals = self._intervals()
         return next((steps for steps in intervals if steps >= least_steps), intervals[-1])
 
@@ -265,7 +277,7 @@ class Budget:
         Workers go through the rounds together, so one with a shorter interval would only wait for the others.
         """
         known = [Interval(wanted_steps), self._interval]
-        if self.has_rounds:
+        if not self._keeps_swaps_open:
             known.append(theirs._replace(age=theirs.age + 1))
         recent = (interval for interval in known if interval.age <= _MOST_AGE)
         self._interval = max(recent, key=lambda interval: (interval.steps, -interval.age))
@@ -282,7 +294,7 @@ class Budget:
         if has_settled and has_changed and len(self._costs) == _EXCHANGES and self._events.worker < neighbor:
             self._logged_sizes = [*self._logged_sizes[-1:], size_bytes]
             choice = codec.size.describe(codec.blocks.count)
-            if self.interval_steps > self.every:
+            if self.interval_steps > self._step.every:
                 choice += f", every {self.interval_steps} steps"
             detail = f"{line}: {choice} (chosen by compression='auto')"
             self._events.add("network", step, neighbor, detail)

@@ -20,15 +20,13 @@ class ExactMessages:
     Args:
         vector: the layout of a snapshot.
         new_payload: returns main memory for a message of the given size in bytes.
-
-    Attributes:
         outlast_snapshot: whether a swap may stay open after the next snapshot, so that every message must be a copy.
     """
 
-    def __init__(self, vector: FlatVector, new_payload: Callable[[int], Tensor]) -> None:
+    def __init__(self, vector: FlatVector, new_payload: Callable[[int], Tensor], outlast_snapshot: bool) -> None:
         self._vector = vector
         self._new_payload = new_payload
-        self.outlast_snapshot = False
+        self._outlast_snapshot = outlast_snapshot
         self._copy: FlatBuffer | None = None  # of the snapshot, as long as that has the same values
 
     def forget_snapshot(self) -> None:
@@ -37,7 +35,7 @@ class ExactMessages:
 
     def outgoing(self, snapshot: FlatBuffer) -> FlatBuffer:
         """Return the snapshot's values in main memory that can be sent."""
-        if snapshot.bytes.is_cpu and not self.outlast_snapshot:
+        if snapshot.bytes.is_cpu and not self._outlast_snapshot:
             return snapshot
         if self._copy is None:
             self._copy = snapshot.copy_to_host(self._vector.over(self._new_payload(self._vector.size_bytes)))

@@ -17,9 +17,9 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -31,6 +31,7 @@ from lightning_decgan.gossip.exchange.report import GossipReport
 from lightning_decgan.gossip.exchange.rounds import Exchange, Tamper
 from lightning_decgan.gossip.exchange.turns import Turns
 from lightning_decgan.gossip.model.reloads import Reloads
+from lightning_decgan.gossip.step import FinishedStep
 from lightning_decgan.gossip.tensors.device import CPU, BatchTimer, has_streams
 from lightning_decgan.gossip.tensors.fragments import Fragments, Span
 from lightning_decgan.gossip.tensors.vector import FlatVector
@@ -82,12 +83,14 @@ class _Batch:
         has_waited: whether the exchange in flight has had its chance to arrive.
         has_arrived: whether that exchange is added in this batch.
         seconds: the time that gossip has taken within the optimizers' steps.
+        is_reloaded: a boolean on a GPU that cancels the increments there, if the program has loaded other weights.
     """
 
     is_judged: bool = False
     has_waited: bool = False
     has_arrived: bool = False
     seconds: float = 0.0
+    is_reloaded: Tensor | None = None
 
 
 @dataclass
@@ -151,10 +154,10 @@ class Gossiper:
         self.totals = GossipTotals()
         self.last_report: GossipReport | None = None
         self.tamper: Tamper | None = None
-        self.changed: list[Change] = []  # the caller clears it
-        self.heard: set[str] = set()  # what the finished exchanges have `heard`. The caller clears it
+        self._changes: list[Change] = []  # since `take_changes`
+        self._heard: set[str] = set()  # since `take_heard`
         self.reloads = Reloads(lambda: self.vector.tensors)
-        self.has_jumped = False  # whether the weights were replaced, and not trained. The caller clears it
+        self._has_jumped = False  # whether the weights were replaced since `begin_batch`, and not trained
         self.passes = Passes()
         self.step_offset = 0  # the steps that other workers have counted and this one has not
         self.emulated_step_seconds = 0.0  # on an emulated network, messages are sized for steps of this length
@@ -196,9 +199,48 @@ class Gossiper:
         links = math.ceil(math.log2(max(self.exchange.neighborhood.topology.workers, 2)))
         return links * self.passes.steps
 
-    def begin_timing(self) -> None:
-        """Start timing the first batch."""
+    @property
+    def held_up_seconds(self) -> float:
+        """How long this worker has waited for slower neighbours, which make its exchanges late."""
+        return self.totals.wait_seconds
+
+    def begin(self, may_be_late: bool) -> None:
+        """Start timing the first batch. With `may_be_late`, workers may add an exchange at different steps."""
+        self.may_be_late |= may_be_late
         self._timer.begin_batch()
+
+    def begin_batch(self, is_stale: bool) -> bool:
+        """Return whether the weights have been replaced since the last batch. Gossip goes on replacing stale ones."""
+        has_jumped, self._has_jumped = self._has_jumped, is_stale
+        return has_jumped
+
+    def move_to(self, steps: int) -> None:
+        """Set the number of steps without gossiping, as after a skip, a join or a resume."""
+        self.totals.steps = steps
+
+    def use(self, vector: FlatVector, exchange: Exchange) -> None:
+        """Go on with another exchange, which may be for other tensors. No exchange may be in flight."""
+        if vector is not self.vector:
+            self._changes = [Change()]
+        self.vector, self.exchange = vector, exchange
+        self._batch.is_reloaded = None  # it was meant for the increments of the old exchange
+
+    @contextmanager
+    def overwriting(self) -> Iterator[None]:
+        """Return a context in which the caller replaces all tensors. That counts as a change, and not as a reload."""
+        with self.reloads.updating():
+            yield
+        self._changes.append(Change())
+
+    def take_changes(self) -> list[Change]:
+        """Return where gossip has changed the tensors since the last call."""
+        changes, self._changes = self._changes, []
+        return changes
+
+    def take_heard(self) -> set[str]:
+        """Return what neighbours that gossip other parameters have said since the last call about which they train."""
+        heard, self._heard = self._heard, set()
+        return heard
 
     @property
     def has_increments(self) -> bool:
@@ -279,10 +321,16 @@ class Gossiper:
                 self._start_next(began)
         if not self._turns.has_steps:  # as when a gradient scaler has skipped them
             self.vector.pending.move_to_host()
-        self.exchange.is_cancelled = None
         self._turns.end_batch()
         self._batch = _Batch()
         self._timer.begin_batch()
+
+    def step_while_idle(self) -> None:
+        """Gossip as after a batch, although none was trained. So no step is counted."""
+        steps = self.totals.steps
+        self.step()
+        self.totals.steps = steps
+        self._has_jumped = True
 
     def _start_next(self, began: float) -> None:
         """Start an exchange if one is due. Gossip has held up the training since `began`, by `perf_counter`."""
@@ -308,7 +356,7 @@ class Gossiper:
         if not has_streams(self.vector.device):
             self._take_reload()
         elif is_reload is not None:
-            self.exchange.is_cancelled = is_reload
+            self._batch.is_reloaded = is_reload
             self.vector.pending.cancel_if(is_reload)
 
     def has_seen_reload(self) -> bool:
@@ -321,7 +369,7 @@ class Gossiper:
     def _take_reload(self) -> None:
         if self.reloads.take_result():
             self._reload_step = self._judged_step
-            self._is_outdated = self.has_jumped = True
+            self._is_outdated = self._has_jumped = True
             self.drop_pending()
 
     def _wait_once(self) -> None:
@@ -377,18 +425,19 @@ class Gossiper:
         if self._is_outdated:
             self.exchange.forget_old_weights()
             self._is_outdated = False
-        self.exchange.step = self.totals.steps + self.step_offset
-        self.exchange.oldest_step = self._reload_step
         if has_snapshot:
             self.reloads.see_snapshot()
             self._is_due = False
             self._started_step = self.totals.steps
-        budget = self.exchange.budget
-        budget.step_seconds = self.emulated_step_seconds or self._timer.seconds
-        budget.spare_seconds = self._timer.spare_seconds
-        budget.every, budget.may_span = self.every, self.overlap
-        budget.begin_exchange()
-        self.exchange.prepare(self.number, has_snapshot)
+        step = FinishedStep(
+            number=self.totals.steps + self.step_offset,
+            oldest_number=self._reload_step,
+            seconds=self.emulated_step_seconds or self._timer.seconds,
+            spare_seconds=self._timer.spare_seconds,
+            every=self.every,
+            may_span=self.overlap,
+        )
+        self.exchange.prepare(self.number, has_snapshot, step)
         self._in_flight = self._thread.submit(self.exchange.run, self.number, self.totals.steps, self.tamper)
         self.number += 1
 
@@ -447,19 +496,20 @@ class Gossiper:
         if due := vector.pending.values.keys() & names:
             with self.reloads.updating():
                 vector.pending.add_to(vector.targets(due), vector.names, due)
-            self.changed.append(Change(None, due, ends_exchange=False))
+            self._changes.append(Change(None, due, ends_exchange=False))
 
     def _add_early(self, names: set[str]) -> None:
         """Wait for the exchange in flight, and add its increments to these tensors only."""
         started = time.perf_counter()
         self.wait()
         if self._is_outdated:
-            self.exchange.has_increments = False
+            self.exchange.drop_increments()
         if names and self.exchange.has_increments:
             weights, *copies = self.vector.targets(names)
             # A parameter that the program updates by hand may still be needed for a backward pass.
-            self.exchange.add_early([[None if each is None else each.data for each in weights], *copies])
-            self.changed.append(Change(self._spans(), names, ends_exchange=False))
+            targets = [[None if each is None else each.data for each in weights], *copies]
+            self.exchange.add_early(targets, unless=self._batch.is_reloaded)
+            self._changes.append(Change(self._spans(), names, ends_exchange=False))
         self._arrival.added |= names
         self._count_wait(started)
 
@@ -474,7 +524,7 @@ class Gossiper:
         rest = self._reached(spans) - self._arrival.added
         has_work = bool(rest) or vector.exact is not None
         if is_dropped or self._is_outdated or (rest and self._arrival.added and self.has_seen_reload()):
-            exchange.has_increments = False
+            exchange.drop_increments()
         waiting_names = {*filter(must_wait, rest)} if exchange.has_increments else set()
         direct = rest - waiting_names
         targets = vector.targets(direct) if direct else []
@@ -487,10 +537,9 @@ class Gossiper:
         else:
             self.passes.count_swap(sum(span.blocks for span in spans) / max(exchange.increments.blocks.count, 1))
         with self.reloads.updating() if has_work else nullcontext():
-            exchange.add_increments(targets)
-        self.changed.append(Change(spans, direct))
-        self.heard |= exchange.heard
-        exchange.heard = set()
+            exchange.add_increments(targets, unless=self._batch.is_reloaded)
+        self._changes.append(Change(spans, direct))
+        self._heard |= exchange.take_heard()
         self._count_wait(started)
         late_steps = max(0, self.totals.steps - report.step - 1)
         self.last_report = replace(report, wait_seconds=self._arrival.wait_seconds, late_steps=late_steps)
@@ -530,7 +579,7 @@ class Gossiper:
         self.reloads.forget()
         self._reload_step = 0
         self._is_outdated = False
-        self.has_jumped = True
+        self._has_jumped = True
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint, including the increments in flight, which are not copied."""
@@ -547,10 +596,10 @@ class Gossiper:
             "exchange": self.exchange.state_dict(),
             "is_due": self._is_due,
             "passes": vars(self.passes).copy(),
-            "has_jumped": self.has_jumped,
+            "has_jumped": self._has_jumped,
             "turns": self._turns.state_dict(),
             "added": sorted(self._arrival.added),
-            "pending": {name: value.to(CPU) for name, value in self.vector.pending.values.items()},
+            "pending": self.vector.pending.state_dict(),
             "codebooks": {name: codebook.state_dict() for name, codebook in self.vector.codebooks.items()},
         }
         if report is not None:
@@ -569,7 +618,7 @@ class Gossiper:
         self.forget()
         self.totals = GossipTotals(**state["totals"])
         self._is_due = state["is_due"]
-        self.passes, self.has_jumped = Passes(**state.get("passes", {})), state.get("has_jumped", False)
+        self.passes, self._has_jumped = Passes(**state.get("passes", {})), state.get("has_jumped", False)
         self.number = state["number"]
         if mismatch or state["tag"] != self.exchange.tag:  # all workers drop their increments, whose sum is zero
             return mismatch or "another set of exchanged tensors"
@@ -577,7 +626,7 @@ class Gossiper:
         if "turns" in state:
             self._turns.load_state_dict(state["turns"])
             self._arrival.added = {*state["added"]}
-            self.vector.pending.values = {name: value.clone() for name, value in state["pending"].items()}
+            self.vector.pending.load_state_dict(state["pending"])
         if "reloads" in state:
             self.reloads.load_state_dict(state["reloads"], self.vector.device)
             self._is_outdated = state["reloads"]["is_outdated"]

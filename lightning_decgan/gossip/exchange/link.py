@@ -39,7 +39,7 @@ class Head(NamedTuple):
         amount, tolerance, is_stale: how much training the snapshot holds, in an asynchronous run
             (`progress/freshness.py`).
         is_ahead: whether the sender's previous swap was still open. `swaps` then counts that one too.
-        step: the step after which the snapshot was taken, by `Exchange.step`.
+        step: the step after which the snapshot was taken, by `FinishedStep.number`.
         damping: the sender's factor of `optimizers/damping.py`.
         trained: which parameters the sender gossips (`model/trained.py`), if it has met a neighbour that differs.
     """

@@ -38,6 +38,7 @@ from lightning_decgan.gossip.model.memory import most_fragment_bytes, most_point
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.outer import OuterNesterov, OuterState
+from lightning_decgan.gossip.step import FinishedStep
 from lightning_decgan.gossip.tensors.device import has_streams
 from lightning_decgan.gossip.tensors.fragments import Buffer, Fragments, Recycler, Span
 from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector, Targets
@@ -78,11 +79,9 @@ class Exchange:
     Attributes:
         budget: limits the time and the bytes that `Auto` uses.
         has_increments: false if the increments of the last exchange are zero.
-        heard: the `trained` of neighbours that gossip other parameters. The caller clears it between exchanges.
-        step: the step of the next snapshot, on a count that all workers share.
-        oldest_step: swaps with an older snapshot are discarded, because the program has loaded other weights since.
-        is_cancelled: a boolean on a GPU that cancels the next increments there, so that the host need not wait for it.
     """
+
+    _keeps_swaps_open = False  # whether a swap may stay open beyond the exchange that has begun it
 
     def __init__(
         self,
@@ -102,7 +101,7 @@ class Exchange:
     ) -> None:
         self._trained = trained
         self._differing: set[int] = set()  # the neighbours that gossiped other tensors in their last swap
-        self.heard: set[str] = set()
+        self._heard: set[str] = set()
         self._count_swap = count_swap
         self._forecast = Forecast(momentum or Momentum())
         self.neighborhood = neighborhood
@@ -120,7 +119,9 @@ class Exchange:
         self._new_buffer: Callable[[], Any] = vector.new_buffer
         if has_fragments:
             self._new_buffer = partial(Fragments, vector, self._recycler)
-        self._exact = ExactMessages(vector, lambda size_bytes: cast("Swaps", messenger).new_payload(size_bytes))
+        self._exact = ExactMessages(
+            vector, lambda size_bytes: self._messenger.new_payload(size_bytes), self._keeps_swaps_open
+        )
         self._is_exact_on_device = has_device_room and is_exact_on_device(vector, compression, rounds, outer)
         self.snapshot: Any = _NO_BUFFER
         self.increments: Any = _NO_BUFFER
@@ -130,9 +131,7 @@ class Exchange:
             self.snapshot, self.increments = self._new_buffer(), self._new_buffer()
         self._buffers = ExactBuffers(vector.exact or FlatVector([]))
         self.has_increments = True
-        self.step = 0
-        self.oldest_step = 0
-        self.is_cancelled: Tensor | None = None
+        self._step = FinishedStep()  # the step after which the last exchange has begun
         self._beside_training: AbstractContextManager[None] = nullcontext()
         self._messenger = cast("Swaps", messenger)
         self._outer: OuterState | None = None
@@ -144,7 +143,13 @@ class Exchange:
         device_bytes = None  # the limit on fragments, if they are kept on a GPU
         if has_fragments and has_streams(vector.device):
             device_bytes = most_fragment_bytes(vector.size_bytes)
-        self.budget = Budget(self._events, rounds, device_bytes)
+        self.budget = Budget(
+            self._events,
+            rounds,
+            device_bytes,
+            keeps_swaps_open=self._keeps_swaps_open,
+            may_send_ahead=self._keeps_swaps_open and has_fragments,
+        )
         self._links: dict[int, Link] = {}
         self._round_links = 1  # the most links that a round has had with the present members
         self._restarts_outer = False
@@ -193,8 +198,19 @@ class Exchange:
             self._vector.write(self._outer.point)
             self._vector.wait_until_written()
 
-    def prepare(self, number: int, has_snapshot: bool = True) -> None:
-        """Update the neighbours and take the snapshot. Call this on the training thread before `run`."""
+    def prepare(self, number: int, has_snapshot: bool = True, after: FinishedStep | None = None) -> None:
+        """Update the neighbours and take the snapshot. Call this on the training thread before `run`.
+
+        Args:
+            number: the number of this exchange.
+            has_snapshot: false if the exchange sends nothing, and only collects answers.
+            after: the step that has just been trained; by default one whose duration is not known.
+        """
+        self._step = after or FinishedStep()
+        self.budget.begin_exchange(self._step)
+        self._take_snapshot(number, has_snapshot)
+
+    def _take_snapshot(self, number: int, has_snapshot: bool) -> None:
         began = time.thread_time()
         partners = self._partners(number * self.rounds)
         if has_snapshot:
@@ -237,33 +253,45 @@ class Exchange:
         fitting = {link.neighbor for link in links[: max(count, 1)]}
         return [neighbor for neighbor in neighbors if neighbor in fitting]
 
-    def add_early(self, targets: Targets) -> None:
+    def add_early(self, targets: Targets, unless: Tensor | None = None) -> None:
         """Add the increments of some tensors ahead of the others. Call this on the training thread after `run`."""
         began = time.thread_time()
         if self.has_increments:
-            self._cancel_fragments()
+            self._cancel_fragments(unless)
             if isinstance(self.increments, Fragments):
                 self.increments.add_to(targets)
             else:
-                self._vector.add_(self.increments, self.is_cancelled, targets)
+                self._vector.add_(self.increments, unless, targets)
         self.budget.spend(time.thread_time() - began)
 
-    def _cancel_fragments(self) -> None:
-        if self.is_cancelled is not None and isinstance(self.increments, Fragments):
+    def _cancel_fragments(self, is_cancelled: Tensor | None) -> None:
+        if is_cancelled is not None and isinstance(self.increments, Fragments):
             for section in self.increments.sections:
-                section.masked_fill_(self.is_cancelled, 0)
+                section.masked_fill_(is_cancelled, 0)
 
-    def add_increments(self, targets: Targets | None = None) -> None:
-        """Add the increments to all tensors, or to `targets`, and end the exchange that `run` has computed."""
+    def drop_increments(self) -> None:
+        """Discard the increments that `run` has computed, because they belong to weights that were replaced."""
+        self.has_increments = False
+
+    def take_heard(self) -> set[str]:
+        """Return the `trained` of neighbours that gossip other parameters, once. No exchange may be running."""
+        heard, self._heard = self._heard, set()
+        return heard
+
+    def add_increments(self, targets: Targets | None = None, unless: Tensor | None = None) -> None:
+        """Add the increments to all tensors, or to `targets`, and end the exchange that `run` has computed.
+
+        `unless` is a boolean on a GPU that cancels the increments there, so that the host need not wait for it.
+        """
         began = time.thread_time()
         if self.has_increments:
             if targets != []:
-                self._cancel_fragments()
+                self._cancel_fragments(unless)
             if isinstance(self.increments, Fragments):
                 self.increments.add_to_vector(targets)
             elif targets != []:
-                self._vector.add_(self.increments, self.is_cancelled, targets)
-            self._buffers.vector.add_(self._buffers.increments, unless=self.is_cancelled)
+                self._vector.add_(self.increments, unless, targets)
+            self._buffers.vector.add_(self._buffers.increments, unless=unless)
             for codebook in self._vector.codebooks.values():
                 codebook.read()
         if self._is_exact_on_device:  # the vector keeps the buffer, and can free it now
@@ -376,7 +404,7 @@ class Exchange:
             point = self._exact.outgoing(cast(FlatBuffer, point))
         if self._differing:
             head = head._replace(trained=self._trained)
-        posted = link.message(number, point, head._replace(step=self.step))
+        posted = link.message(number, point, head._replace(step=self._step.number))
         posted.buffers = buffers
         for codebook in self._vector.codebooks.values():
             codebook.note_post(posted)
@@ -400,13 +428,15 @@ class Exchange:
         head = Head(*arrived.head)
         if not self._has_same_tensors(link, head, tally.step) or not link.is_in_step(head):
             return False
-        is_outdated = min(head.step, link.sent.step) < self.oldest_step
+        is_outdated = min(head.step, link.sent.step) < self._step.oldest_number
         if is_outdated and not link.auto:
             link.begin_anew()
             return False
         tally.swaps += 1
         sent_bytes = link.message_bytes + link.posted.buffer_bytes
         tally.bytes_sent += sent_bytes
+        further_bytes = link.sent.appendix_bytes + link.posted.buffer_bytes
+        codec_part = 1 / (1 + further_bytes / max(link.message_bytes, 1))
         self._count_swap(link.neighbor, self._part_of_model(link), sent_bytes)
         target = self._buffer_for_difference(tally)
         span = None
@@ -437,7 +467,7 @@ class Exchange:
             tally.is_empty = False
         if link.auto is not None:
             speed = self._messenger.measure(link.neighbor)
-            self.budget.follow(link.auto, link.neighbor, speed, tally.step, all_links=self._round_links)
+            self.budget.follow(link.auto, link.neighbor, speed, tally.step, self._round_links, codec_part)
         return reason is None and not is_outdated
 
     def _has_same_tensors(self, link: Link, head: Head, step: int) -> bool:
@@ -448,7 +478,7 @@ class Exchange:
         self._drift.see_failure(step, link.neighbor, "the two do not train the same parameters")
         self._differing.add(link.neighbor)
         if head.trained:
-            self.heard.add(head.trained)
+            self._heard.add(head.trained)
         return False
 
     def _buffer_for_difference(self, tally: Tally) -> Any:

@@ -34,9 +34,6 @@ class Layout:
     Attributes:
         trained: the parameters that gossip.
         by_hand: the names of those that no optimizer holds.
-        also: the names of buffers that gossip in any case, because they did in the run that is resumed.
-        with_codebooks: false while loading a checkpoint of version 0.2.0, in which codebooks did not gossip.
-        has_exact_buffers: whether buffers travel apart from the weights, because these may be compressed.
         codebooks: the codebooks that gossip, by the names of their rows.
     """
 
@@ -54,36 +51,51 @@ class Layout:
         self._sharing = sharing
         self.trained = TrainedParameters(module, optimizers.all, declared)
         self.by_hand: set[str] = set()
-        self.also: Collection[str] = ()
-        self.with_codebooks = True
-        self.has_exact_buffers = False
+        self._resumed_names: Collection[str] = ()  # these buffers gossip in any case, as in the run that is resumed
         self.codebooks: dict[str, Codebook] = {}
         self._identities: list[int] = []  # the ids of all objects from which the last vector was derived
 
-    def follow(self, vector: FlatVector | None = None) -> FlatVector:
-        """Return the vector of the tensors that gossip; `vector` is reused if its names, shapes and dtypes match."""
+    def resume(self, names: Collection[str] | None) -> None:
+        """Let the tensors gossip that did when a checkpoint was written. `names` is None if it does not list them."""
+        if names is None:
+            self._resumed_names = caches(self._module)
+            return
+        self._resumed_names = names
+        self.trained.add_names(names)
+
+    def follow(
+        self, vector: FlatVector | None = None, has_exact_buffers: bool = False, with_codebooks: bool = True
+    ) -> FlatVector:
+        """Return the vector of the tensors that gossip.
+
+        Args:
+            vector: the present vector. It is reused if its names, shapes and dtypes match, and otherwise passes its
+                pending increments on.
+            has_exact_buffers: whether buffers travel apart from the weights, because these may be compressed.
+            with_codebooks: false for a checkpoint of version 0.2.0, in which codebooks did not gossip.
+        """
         optimizers = [*self._optimizers.given, *self._optimizers.found]
         buffers = []
         if self._buffers == "average":
             buffers = list(self._module.buffers())
-        choices = self.also, self.with_codebooks, self.has_exact_buffers
+        choices = self._resumed_names, with_codebooks, has_exact_buffers
         identities = [self.trained.changes, *map(id, (*choices, *optimizers, *held(optimizers), *buffers))]
         if vector is not None and identities == self._identities:  # cheap enough to ask after every batch
             return vector
-        named = self.tensors()
+        named = self.tensors(with_codebooks)
         self._identities = identities
         in_optimizers = self.trained.in_optimizers()
         parameters = (item for item in self._module.named_parameters() if item[0] in named)
         self.by_hand = {name for name, parameter in parameters if parameter not in in_optimizers}
         exact = {}
-        if self.has_exact_buffers:
+        if has_exact_buffers:
             exact = {name: named.pop(name) for name, _ in self._module.named_buffers() if name in named}
         if vector is not None and _fits(vector, named) and _fits(vector.exact, exact):
             vector.rebind(named.values(), _anchor_offset(optimizers))
             if vector.exact is not None:
                 vector.exact.rebind(exact.values())
         else:
-            vector = FlatVector(named.items(), _anchor_offset(optimizers))
+            vector = FlatVector(named.items(), _anchor_offset(optimizers), None if vector is None else vector.pending)
             if exact:
                 vector.exact = FlatVector(exact.items())
         vector.copies = self._optimizers.copies
@@ -96,7 +108,7 @@ class Layout:
         names = [name for name, parameter in self._module.named_parameters() if parameter in in_optimizers]
         return [f"gossips {name}" for name in dict.fromkeys([*names, *self.tensors()])]
 
-    def tensors(self) -> dict[str, Tensor]:
+    def tensors(self, with_codebooks: bool = True) -> dict[str, Tensor]:
         """Return the tensors that gossip by name: parameters first, then buffers, then the rows of codebooks."""
         module = self._module
         given = {*held(self._optimizers.given)}
@@ -112,11 +124,11 @@ class Layout:
         if self._buffers == "average":
             # Pruning masks are left out, because the average of different masks would prune less.
             masks = {f"{name.removesuffix('_orig')}_mask" for name, _ in module.named_parameters()}
-            left_out = masks | caches(module).difference(self.also)
+            left_out = masks | caches(module).difference(self._resumed_names)
             staying = self._sharing.kept_buffers(module)
             left_out |= {name for name, buffer in module.named_buffers() if id(buffer) in staying}
             named |= {name: buffer for name, buffer in module.named_buffers() if name not in left_out}
-        self._follow_codebooks(trained | self.trained.in_optimizers())
+        self._follow_codebooks(trained | self.trained.in_optimizers(), with_codebooks)
         in_rows = {tensor for codebook in self.codebooks.values() for tensor in codebook.tensors}
         named = {name: tensor for name, tensor in named.items() if tensor not in in_rows}
         named |= {name: codebook.rows for name, codebook in self.codebooks.items()}
@@ -138,7 +150,7 @@ class Layout:
         layers = ((path, layer) for path, layer in self._module.named_modules() if type(layer) in kinds)
         return {name for path, layer in layers for name in layer.state_dict(prefix=f"{path}.")}
 
-    def _follow_codebooks(self, trained: Collection[Tensor]) -> None:
+    def _follow_codebooks(self, trained: Collection[Tensor], with_codebooks: bool) -> None:
         """Update `codebooks`, the vector quantization layers that gossip.
 
         While a layer gossips, only the first worker reinitializes its unused codes. When it stops gossiping, each
@@ -146,7 +158,7 @@ class Layout:
         """
         known = {codebook.layer: codebook for codebook in self.codebooks.values()}
         found = {}
-        if self.with_codebooks:
+        if with_codebooks:
             found = find_codebooks(self._module, trained)
         self.codebooks = {}
         for path, (layer, codes) in found.items():

@@ -45,6 +45,10 @@ class Origin:
             source = given if isinstance(given, Tensor) and given.shape == current.shape else current
             self.tensors[name] = _rounded(source)
 
+    def forget(self) -> None:
+        """Free the weights, because this worker swaps with nobody."""
+        self.tensors = {}
+
     def expect(self, values: Mapping[str, Tensor]) -> None:
         """Keep values that all workers know for tensors that will gossip, as a layer has them before its first step."""
         self._expected |= {

@@ -76,8 +76,9 @@ class Damping:
         """Let the swaps of a finished exchange take effect."""
         self.factor = min(self.factor, self.next_factor)
 
-    def keep_in(self, optimizer: Optimizer) -> None:
-        """Store the factor in an optimizer, or take a lower one that came with its state."""
+    def see_step(self, optimizer: Optimizer, is_unscaled: bool) -> None:
+        """Store the factor in an optimizer that is about to step, or take a lower one that came with its state."""
+        self.is_unscaled = is_unscaled
         group = optimizer.param_groups[0]
         self.factor = min(self.factor, group.get(DAMPING_KEY, 1.0))
         if self.factor < 1:

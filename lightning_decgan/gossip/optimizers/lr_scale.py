@@ -30,6 +30,7 @@ from lightning_decgan.gossip.optimizers.damping import Damping
 from lightning_decgan.gossip.optimizers.probe import held, is_third_party, with_inner
 from lightning_decgan.gossip.optimizers.profile import OptimizerProfile, profiles
 from lightning_decgan.gossip.optimizers.slow_momentum import suitable_groups
+from lightning_decgan.gossip.step import Step
 from lightning_decgan.utils.checks import check_number
 
 _log = logging.getLogger("lightning_decgan")
@@ -94,34 +95,36 @@ class LearningRateScale:
     Args:
         setting: the user's `lr_scale`. A number stays as it is. `"auto"` is √N for an optimizer that needs it. With
             `None` an optimizer keeps the factor that it has trained with, and a new one gets the default.
-        should_log: returns whether this worker should write the log messages.
-        declared_power: returns the module's choice of the power of N for an optimizer, if it has one.
-
-    Attributes:
         optimizers: returns the program's optimizers that are known so far, in their order.
-        workers: N, the samples that all workers train on in one step of the run, divided by the fastest worker's.
-        steps: the steps that the run has done. Until it is set, the factor counts as risen.
-        has_sites: whether the gradients are corrected for the workers' different data.
-        common_shares: for each optimizer in turn, the share of its gradients that is not noise (`agreement.py`).
         has_slow_momentum: returns whether a parameter group gets slow momentum.
         damping: lowers every factor that is not a number of the user's.
+        should_log: returns whether this worker should write the log messages.
+        declared_power: returns the module's choice of the power of N for an optimizer, if it has one.
     """
 
     def __init__(
         self,
         setting: Setting,
-        should_log: Callable[[], bool] = lambda: False,
-        declared_power: Callable[[Optimizer], float | None] = lambda optimizer: None,
+        *,
+        optimizers: Callable[[], Sequence[Optimizer]],
+        has_slow_momentum: Callable[[dict[str, Any]], bool],
+        damping: Damping,
+        should_log: Callable[[], bool],
+        declared_power: Callable[[Optimizer], float | None],
     ) -> None:
-        self._setting, self._should_log, self._declared_power = check_setting(setting), should_log, declared_power
-        self.optimizers: Callable[[], Sequence[Optimizer]] = list
-        self.workers, self.steps = 1.0, RISING_STEPS
-        self.has_sites = False
-        self.common_shares: Sequence[float] = ()
-        self.has_slow_momentum: Callable[[dict[str, Any]], bool] = lambda group: False
-        self.damping = Damping()
+        self._setting = check_setting(setting)
+        self._optimizers = optimizers
+        self._has_slow_momentum = has_slow_momentum
+        self._damping = damping
+        self._should_log = should_log
+        self._declared_power = declared_power
+        self._step = Step()
         self._logged_factors: dict[str, float] = {}  # the factor that was last logged for each optimizer
         self._logged_lines: set[str] = set()
+
+    def begin_batch(self, step: Step) -> None:
+        """Choose the factors for this step from now on."""
+        self._step = step
 
     def factors(self, optimizer: Optimizer) -> list[float]:
         """Return the full factor for each group, for the step that an optimizer is about to take."""
@@ -147,9 +150,10 @@ class LearningRateScale:
 
     def ceiling(self, optimizer: Optimizer, group: dict[str, Any]) -> float:
         """Return the most that a group's factor may be in this step. Only the default has such a ceiling."""
-        if not self._is_default(optimizer, group) or (place := self._place(optimizer)) >= len(self.common_shares):
+        shares = self._step.common_shares
+        if not self._is_default(optimizer, group) or (place := self._place(optimizer)) >= len(shares):
             return math.inf
-        return ddp_factor(self.common_shares[place], self.counted_workers)
+        return ddp_factor(shares[place], self.counted_workers)
 
     def _is_default(self, optimizer: Optimizer, group: dict[str, Any]) -> bool:
         return self.is_chosen(optimizer) and self._power(optimizer, group) == DEFAULT_POWER
@@ -163,7 +167,7 @@ class LearningRateScale:
         """Return the value that one of an optimizer's `factors` has risen to in this step."""
         if optimizer.param_groups[0].get(GROUP_KEY) != "rising" or not self.is_chosen(optimizer):
             return factor
-        return 1 + (factor - 1) * (self.steps + 1) / RISING_STEPS
+        return 1 + (factor - 1) * (self._step.number + 1) / RISING_STEPS
 
     def check_count(self, count: int) -> None:
         """Raise a ValueError if the user has given a factor for each optimizer, but not for `count` of them."""
@@ -180,14 +184,14 @@ class LearningRateScale:
 
     def log_once(self, line: str, level: int = logging.WARNING) -> None:
         """Log a line about an optimizer, as soon as there are other workers."""
-        if self.workers > 1 and line not in self._logged_lines:
+        if self._step.workers > 1 and line not in self._logged_lines:
             self._logged_lines.add(line)
             if self._should_log():
                 _log.log(level, "%s", line)
 
     def _place(self, optimizer: Optimizer) -> int:
         """Return an optimizer's place among the program's, or that of the first that shares a parameter with it."""
-        known = self.optimizers()
+        known = self._optimizers()
         if optimizer in known:
             return known.index(optimizer)
         own = {*held([optimizer])}
@@ -197,11 +201,11 @@ class LearningRateScale:
         if not isinstance(self._setting, tuple):
             return self._setting
         if (place := self._place(optimizer)) >= len(self._setting):
-            self.check_count(len(self.optimizers()))
+            self.check_count(len(self._optimizers()))
         return self._setting[place]
 
     def _name(self, optimizer: Optimizer) -> str:
-        place = f" (optimizer {self._place(optimizer)})" if len(self.optimizers()) > 1 else ""
+        place = f" (optimizer {self._place(optimizer)})" if len(self._optimizers()) > 1 else ""
         return type(optimizer).__name__ + place
 
     def _factor(self, optimizer: Optimizer, group: dict[str, Any], profile: OptimizerProfile) -> float:
@@ -232,23 +236,22 @@ class LearningRateScale:
         factor = self.counted_workers**power
         if factor > 1 and self._has_changed(optimizer, factor) and self._is_highest(optimizer, power):
             self._log_if_changed(optimizer, factor, self._explain(optimizer, power))
-        if self.workers == 1:
+        if self._step.workers == 1:
             return 1.0
-        self.damping.is_unscaled = power == 0
-        self.damping.keep_in(optimizer)
-        if self.damping.factor < 1 / _LOG_RATIO:
+        self._damping.see_step(optimizer, is_unscaled=power == 0)
+        if self._damping.factor < 1 / _LOG_RATIO:
             self.log_once(_DAMPED)
-        return factor * self.damping.factor
+        return factor * self._damping.factor
 
     def _power(self, optimizer: Optimizer, group: dict[str, Any]) -> float:
         """Return the power of N that is the factor on a group's normalized steps."""
-        if not optimizer.param_groups[0].get(DEFAULT_KEY) or self.has_slow_momentum(group):
+        if not optimizer.param_groups[0].get(DEFAULT_KEY) or self._has_slow_momentum(group):
             return FULL_POWER
-        if len(self.optimizers()) <= 1:
+        if len(self._optimizers()) <= 1:
             # A resumed run keeps the factor that it has had on its own steps. Slow momentum has to be declared.
             has_had_full = optimizer.param_groups[0][DEFAULT_KEY] is True and not suitable_groups(optimizer)
             return FULL_POWER if has_had_full else DEFAULT_POWER
-        if self.has_sites:
+        if self._step.has_sites:
             return 0.0
         declared = self._declared_power(optimizer)
         return DEFAULT_POWER if declared is None else declared
@@ -289,7 +292,7 @@ class LearningRateScale:
     @property
     def counted_workers(self) -> float:
         """N, as far as the factor follows it."""
-        return min(self.workers, MOST_WORKERS)
+        return min(self._step.workers, MOST_WORKERS)
 
     def _wants_factor(self, optimizer: Optimizer) -> bool:
         """Whether an optimizer has had the factor from its first step on, or the user wants it in any case."""
@@ -300,7 +303,7 @@ class LearningRateScale:
         if self._setting is not None:
             group[DEFAULT_KEY] = False
         # The end of the rise is stored, because a plain loop that resumes may count its steps from zero again.
-        has_risen = group[GROUP_KEY] == "rising" and self.steps >= RISING_STEPS
+        has_risen = group[GROUP_KEY] == "rising" and self._step.number >= RISING_STEPS
         if has_risen or (group[GROUP_KEY] == 1 and self._setting is not None):
             group[GROUP_KEY] = "auto"
         return group[GROUP_KEY] in ("rising", "auto")
@@ -308,7 +311,7 @@ class LearningRateScale:
     def _has_changed(self, optimizer: Optimizer, factor: float) -> bool:
         """Whether a factor differs clearly from the one that was last logged."""
         logged = self._logged_factors.get(self._name(optimizer), math.inf)
-        has_enough_workers = self.workers >= _LOG_RATIO**2  # with fewer, √N is too close to 1 to mention
+        has_enough_workers = self._step.workers >= _LOG_RATIO**2  # with fewer, √N is too close to 1 to mention
         return has_enough_workers and not 1 / _LOG_RATIO < factor / logged < _LOG_RATIO
 
     def _log_if_changed(self, optimizer: Optimizer, factor: float, line: str) -> float:

@@ -23,7 +23,8 @@ from torch.utils.hooks import RemovableHandle
 
 from lightning_decgan.gossip.optimizers import clipping
 from lightning_decgan.gossip.optimizers.agreement import Agreement
-from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
+from lightning_decgan.gossip.optimizers.damping import Damping
+from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale, Setting
 from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.optimizers.own_clipping import OwnClipping
 from lightning_decgan.gossip.optimizers.probe import held, is_dense, is_third_party, with_inner
@@ -32,6 +33,7 @@ from lightning_decgan.gossip.optimizers.rare_rows import RareRows
 from lightning_decgan.gossip.optimizers.slow_momentum import SlowMomentum, suitable_groups
 from lightning_decgan.gossip.optimizers.unsharded import GroupOfOne, default_group, sharding_error
 from lightning_decgan.gossip.optimizers.weight_copies import CopyFinder, OverwriteDetector
+from lightning_decgan.gossip.step import Step
 from lightning_decgan.utils.look_ahead import register_look_ahead_hook
 
 _WATCHED_STEP = 10  # in this step, optimizers in doubt are checked for overwriting their parameters
@@ -46,7 +48,7 @@ _CLOSURES_DIFFER = (
 
 
 @dataclass
-class _Step:
+class _Update:
     """An optimizer step that is in progress.
 
     Attributes:
@@ -118,52 +120,67 @@ def _run_first(hook: RemovableHandle) -> RemovableHandle:
 class Optimizers:
     """The optimizers that train a module: those that were given, and those that are seen to step.
 
+    Args:
+        module: the model.
+        given: returns the optimizers that the user has declared.
+        lr_scale, slow_momentum: the user's settings.
+        damping: lowers the learning rates of sites that stay far apart.
+        should_log: returns whether this worker should write the log messages.
+        before_update: is called when an optimizer has its gradients, with the optimizer and whether it only looks
+            ahead. It returns what to call after the step.
+        before_clipping: is called with the parameters whose gradients are about to be clipped. It returns what to call
+            afterwards.
+
     Attributes:
         given: the optimizers that the user has declared.
         found: other optimizers that have stepped and hold parameters of the module.
         copies: the tensors that get a parameter's increments too, by parameter: the leads of slow momentum, and then
             the optimizers' copies of the weights. A parameter's second copy is in a further mapping.
         slow_momentum: applies the factor of `scale` in the place of the learning rates, if the user has declared it.
-        pace_factor: scales the whole step of every optimizer, so that a slow worker makes up for taking fewer steps.
-        scale: provides a second factor, which applies to learning rates but not to weight decay.
-        before_update: is called when an optimizer has its gradients, with the optimizer and whether it only looks
-            ahead. It returns what to call after the step.
-        before_clipping: is called with the parameters whose gradients are about to be clipped. It returns what to call
-            afterwards.
+        scale: provides the factor for the number of workers, which applies to learning rates but not to weight decay.
         momentum: sees each step, and predicts the next ones.
-        gets_increments: whether there are or may come other groups to gossip with.
+        step: what holds for the batch in progress, or held for the last one.
         is_training: whether a batch is in progress; optimizer steps outside a batch are ignored.
-        steps: the number of batches so far.
-        stepped: the optimizers that have stepped since the caller last cleared this set.
+        stepped: the optimizers that have stepped since `begin_batch`.
     """
 
     def __init__(
         self,
         module: Module,
         given: Callable[[], Sequence[Optimizer]],
-        scale: LearningRateScale | None = None,
+        lr_scale: Setting = 1.0,
+        *,
+        slow_momentum: bool | None = False,
+        damping: Damping | None = None,
+        should_log: Callable[[], bool] = lambda: False,
         before_update: Callable[[Optimizer, bool], list[Callable[[], None]]] = lambda optimizer, is_look_ahead: [],
+        before_clipping: Callable[[Sequence[Tensor]], Callable[[], None]] = lambda parameters: lambda: None,
     ) -> None:
-        self._module, self._given, self.scale = module, given, scale or LearningRateScale(1.0)
+        self._module, self._given = module, given
+        self._wants_slow_momentum = slow_momentum
+        self._before_update = before_update
+        self._before_clipping = before_clipping
         self.found: list[Optimizer] = []
-        self.scale.optimizers = self.all
         self.slow_momentum, self._rare_rows = SlowMomentum(), RareRows(module)
         self.copies: list[dict[Tensor, Tensor]] = [self.slow_momentum.leads]
-        self.scale.has_slow_momentum = self.slow_momentum.has
+        self.scale = LearningRateScale(
+            lr_scale,
+            optimizers=self.all,
+            has_slow_momentum=self.slow_momentum.has,
+            damping=damping or Damping(),
+            should_log=should_log,
+            declared_power=getattr(module, "gossip_lr_power", lambda optimizer: None),
+        )
         self._agreements = defaultdict[int, Agreement](Agreement)  # by the optimizer's place in `all`
         self._own_clippings = defaultdict[int, OwnClipping](OwnClipping)  # likewise
         self._clipped_by_torch: set[Optimizer] = set()  # since their last step
-        self.pace_factor = 1.0
-        self.before_update = before_update
-        self.before_clipping: Callable[[Sequence[Tensor]], Callable[[], None]] = lambda parameters: lambda: None
         self.momentum = Momentum()
-        self.gets_increments = False
+        self.step = Step()
         self.is_training = False
-        self.steps = 0
         self.stepped: set[Optimizer] = set()
         self._trains_module = WeakKeyDictionary[Optimizer, bool]()  # has an entry for each optimizer that has stepped
         self._used_rates = WeakKeyDictionary[Optimizer, list[tuple[Any, float]]]()  # each group's rate and its factor
-        self._steps: list[_Step] = []  # the steps in progress, outermost first
+        self._updates: list[_Update] = []  # the steps in progress, outermost first
         self._finders: dict[Optimizer, CopyFinder] = {}
         self._hooks = [
             register_optimizer_step_pre_hook(self._before_step),
@@ -182,20 +199,25 @@ class Optimizers:
         """Return the optimizers that were given, followed by those that were found."""
         return [*self.given, *self.found]
 
-    def choose_slow_momentum(self, setting: bool | None, swap_steps: float) -> None:
-        """Choose the groups that get slow momentum in this batch.
-
-        Args:
-            setting: the user's `slow_momentum`.
-            swap_steps: the steps in which a link swaps each weight once.
-        """
+    def begin_batch(self, step: Step) -> None:
+        """Scale the optimizers' steps by `step` until `end_batch`, and choose the groups that get slow momentum."""
+        self.step = step
+        self.is_training = True
+        self.stepped.clear()
+        self.scale.begin_batch(step)
+        if step.has_jumped:
+            self.slow_momentum.forget()
         groups = []
-        if setting and self.scale.workers > 1 and not self._has_weight_copies:
+        if self._wants_slow_momentum and step.workers > 1 and not self._has_weight_copies:
             groups = [group for each in self.all() for group in suitable_groups(each) if self.scale.is_chosen(each)]
-        self.slow_momentum.begin_batch(groups, swap_steps)
+        self.slow_momentum.begin_batch(groups, step.swap_steps)
+
+    def end_batch(self) -> None:
+        """Leave the optimizers' steps alone until the next `begin_batch`."""
+        self.is_training = False
 
     def common_shares(self) -> list[float]:
-        """Return what this worker has measured for `scale.common_shares`. A group uses its leader's."""
+        """Return what this worker has measured for `Step.common_shares`. A group uses its leader's."""
         return [round(self._agreements[place].common_share, 2) for place in range(len(self.all()))]
 
     @property
@@ -231,9 +253,9 @@ class Optimizers:
             each.close()
         with suppress(ValueError):  # it may be closed twice
             clipping.runs.remove(self)
-        while self._steps:  # a step has failed
+        while self._updates:  # a step has failed
             with suppress(RuntimeError):
-                self._after_step(self._steps[-1].optimizer)
+                self._after_step(self._updates[-1].optimizer)
         self.slow_momentum.forget()
 
     def used_rates(self) -> dict[str, float]:
@@ -267,7 +289,7 @@ class Optimizers:
             pairs = [(parameter, copy) for parameter, copy in finder.find() if copy.data_ptr() != parameter.data_ptr()]
             for parameter, copy in pairs:
                 by_parameter.setdefault(parameter, {})[copy.data_ptr()] = copy
-            if self.gets_increments:
+            if self.step.gets_increments:
                 finder.check(has_copies=bool(pairs), has_stepped=optimizer in self._trains_module)
             self._warn_if_unreported(optimizer)
         self.copies[1:] = [{} for _ in range(max(map(len, by_parameter.values()), default=0))]
@@ -298,7 +320,7 @@ class Optimizers:
     def limit_factor(self, parameters: Sequence[Tensor]) -> float:
         """Return the factor on the limit to which the gradients of these parameters are clipped."""
         # Under Fabric, a run may begin only with its first optimizer step. So no run scales the limit before that.
-        if not self.is_training or not self.steps:
+        if not self.is_training or not self.step.number:
             return 1.0
         clipped = {*parameters}
         owners = [each for each in self.all() if not clipped.isdisjoint(held([each]))]
@@ -307,24 +329,28 @@ class Optimizers:
             self.scale.log_limit_factor(owners[0], factor)
         return factor
 
+    def before_clipping(self, parameters: Sequence[Tensor]) -> Callable[[], None]:
+        """Prepare gradients that are about to be clipped, and return what to call afterwards."""
+        return self._before_clipping(parameters)
+
     @contextmanager
     def _looking_ahead(self, optimizer: Optimizer) -> Iterator[None]:
         """Scale and correct an extragradient's look-ahead like its step. With less than half, a game can diverge."""
-        step = _Step(optimizer)
+        update = _Update(optimizer)
         try:
             if self._is_training_with(optimizer):
-                self._scale_rates(step)
-                step.undo += self.before_update(optimizer, True)
+                self._scale_rates(update)
+                update.undo += self._before_update(optimizer, True)
             yield
         finally:
-            step.end()
+            update.end()
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
         """Scale the learning rates now, or return new arguments for `step` whose closure does so when it has run."""
         if not self._is_training_with(optimizer):
             return None
-        step = _Step(optimizer)
-        self._steps.append(step)
+        update = _Update(optimizer)
+        self._updates.append(update)
         self.stepped.add(optimizer)
         own_hooks = optimizer._optimizer_step_post_hooks  # torch runs these before the global ones
         if own_hooks and self._after_step not in own_hooks.values():
@@ -332,13 +358,13 @@ class Optimizers:
         is_closure_positional = len(args) > 1  # the first argument is the optimizer itself
         closure = args[1] if is_closure_positional else kwargs.get("closure")
         if not callable(closure):
-            self._prepare(step)
+            self._prepare(update)
             return None
 
         def then_prepare() -> Any:  # the closure runs user code, which should not see the scaled learning rates
             loss = closure()
-            if not step.is_prepared:
-                self._prepare(step)
+            if not update.is_prepared:
+                self._prepare(update)
             return loss
 
         if is_closure_positional:
@@ -346,36 +372,36 @@ class Optimizers:
         return args, {**kwargs, "closure": then_prepare}
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if self._steps and self._steps[-1].optimizer is optimizer:
-            self._steps.pop().end()
+        if self._updates and self._updates[-1].optimizer is optimizer:
+            self._updates.pop().end()
 
-    def _prepare(self, step: _Step) -> None:
-        """Prepare a step whose gradients are ready, and record in `step` how to undo that."""
-        optimizer = step.optimizer
-        step.is_prepared = True
-        if isinstance(optimizer, torch.optim.LBFGS) and self.scale.workers > 1:
+    def _prepare(self, update: _Update) -> None:
+        """Prepare a step whose gradients are ready, and record in `update` how to undo that."""
+        optimizer = update.optimizer
+        update.is_prepared = True
+        if isinstance(optimizer, torch.optim.LBFGS) and self.step.workers > 1:
             self.scale.log_once(_CLOSURES_DIFFER)
-        self._turn_off_sharding(step)
-        self._scale_rates(step)
+        self._turn_off_sharding(update)
+        self._scale_rates(update)
         self.momentum.see_step(optimizer)
-        after_update = self.before_update(optimizer, False)  # this gives a group's members the same gradients
-        if not self._is_repeated(step):
+        after_update = self._before_update(optimizer, False)  # this gives a group's members the same gradients
+        if not self._is_repeated(update):
             self._see_gradients(optimizer)
-            step.undo += [begin() for begin in step.adjustments]
-        step.undo += after_update
-        if self.steps == _WATCHED_STEP and optimizer in self._finders:
-            self._watch_for_overwriting(step)
+            update.undo += [begin() for begin in update.adjustments]
+        update.undo += after_update
+        if self.step.number == _WATCHED_STEP and optimizer in self._finders:
+            self._watch_for_overwriting(update)
 
-    def _is_repeated(self, step: _Step) -> bool:
+    def _is_repeated(self, update: _Update) -> bool:
         """Whether a step is inside another of the same optimizer: torch also reports a call of `super().step`."""
-        return next(each for each in self._steps if each.optimizer is step.optimizer) is not step
+        return next(each for each in self._updates if each.optimizer is update.optimizer) is not update
 
     def _see_gradients(self, optimizer: Optimizer) -> None:
         """Measure the noise in an optimizer's final gradients, or loosen the program's own clipping of them."""
         known = self.all()
         is_clipped_by_torch = optimizer in self._clipped_by_torch
         self._clipped_by_torch.discard(optimizer)
-        if self.scale.workers == 1 or optimizer not in known:
+        if self.step.workers == 1 or optimizer not in known:
             return
         place = known.index(optimizer)
         if self.scale.has_ceiling(optimizer):
@@ -385,28 +411,30 @@ class Optimizers:
         elif place in self._own_clippings:
             self._own_clippings.pop(place).close()
 
-    def _scale_rates(self, step: _Step) -> None:
+    def _scale_rates(self, update: _Update) -> None:
         """Multiply an optimizer's learning rates by their factors, until the step ends."""
-        optimizer = step.optimizer
+        optimizer = update.optimizer
         groups = zip(optimizer.param_groups, profiles(optimizer), self.scale.factors(optimizer), strict=True)
-        self._used_rates[optimizer] = [self._scale_group(step, *each) for each in groups]
+        self._used_rates[optimizer] = [self._scale_group(update, *each) for each in groups]
 
     def _scale_group(
-        self, step: _Step, group: dict[str, Any], profile: OptimizerProfile, full_scale: float
+        self, update: _Update, group: dict[str, Any], profile: OptimizerProfile, full_scale: float
     ) -> tuple[Any, float]:
         """Apply a group's factors, and return the user's rate and all that it is multiplied by."""
-        optimizer, rate = step.optimizer, group.get("lr")
+        optimizer, rate = update.optimizer, group.get("lr")
         users_rate = rate.clone() if isinstance(rate, Tensor) else rate
         if full_scale != 1.0 and self.scale.is_chosen(optimizer) and not self._has_weight_copies:
             workers, shortfall = self.scale.counted_workers, self.scale.shortfall(optimizer, group)
-            step.adjustments.append(partial(self._rare_rows.begin_step, group, profile, workers, shortfall, self.steps))
+            update.adjustments.append(
+                partial(self._rare_rows.begin_step, group, profile, workers, shortfall, self.step.number)
+            )
         if full_scale > 1.0:
             full_scale = min(full_scale, self.scale.ceiling(optimizer, group))
         scale, slow_scale = self.scale.risen(optimizer, full_scale), 1.0
         if self.slow_momentum.has(group):  # it takes effect slowly in any case, and cannot shorten a step
             scale, slow_scale = min(full_scale, 1.0), max(full_scale, 1.0)
-            step.adjustments.append(partial(self.slow_momentum.begin_step, group, users_rate, slow_scale))
-        missing_factor = self._missing_factor(step, group, scale)
+            update.adjustments.append(partial(self.slow_momentum.begin_step, group, users_rate, slow_scale))
+        missing_factor = self._missing_factor(update, group, scale)
         if rate is not None and missing_factor != 1.0:
             if profile.starts_proportional and scale > 1:
                 self.scale.log_once(f"{type(optimizer).__name__} {_STARTS_PROPORTIONAL}")
@@ -414,43 +442,45 @@ class Optimizers:
             # optimizer inside it, would not follow a stretched step.
             has_followers = self._has_weight_copies or profile.copy_names or with_inner(optimizer)[1:]
             if profile.changes_rate and not has_followers:
-                step.stretch(group, missing_factor)
+                update.stretch(group, missing_factor)
             else:
-                step.set(group, "lr", rate * missing_factor, missing_factor)
-                step.rates.append((group["lr"], self.pace_factor * scale))
+                update.set(group, "lr", rate * missing_factor, missing_factor)
+                update.rates.append((group["lr"], self.step.pace_factor * scale))
         if rate is not None and profile.decay_names and (missing_factor, slow_scale) != (1.0, 1.0):
             # A rate that is a tensor belongs to a compiled step, which is compiled again for each new weight decay.
             divisor = 2 ** (round(8 * math.log2(full_scale)) / 8) if isinstance(rate, Tensor) else scale * slow_scale
             for name in filter(group.get, profile.decay_names):
-                step.set(group, name, group[name] / divisor, 1 / divisor)
+                update.set(group, name, group[name] / divisor, 1 / divisor)
         return users_rate, missing_factor * slow_scale
 
-    def _missing_factor(self, step: _Step, group: dict[str, Any], scale: float) -> float:
+    def _missing_factor(self, update: _Update, group: dict[str, Any], scale: float) -> float:
         """Return the factor that a group's rate still lacks. An outer optimizer may share the group, or its rate."""
-        factor = self.pace_factor * scale
-        outer_factors = {id(rate): factor for other in self._steps if other is not step for rate, factor in other.rates}
+        factor = self.step.pace_factor * scale
+        outer_factors = {
+            id(rate): factor for other in self._updates if other is not update for rate, factor in other.rates
+        }
         outer_factor = outer_factors.get(id(group.get("lr")))
         is_scaled_already = outer_factor is not None and scale == 1.0
-        is_stretched = any(id(group) in other.stretched for other in self._steps)
+        is_stretched = any(id(group) in other.stretched for other in self._updates)
         return 1.0 if factor == 1.0 or is_scaled_already or is_stretched else factor / (outer_factor or 1.0)
 
-    def _turn_off_sharding(self, step: _Step) -> None:
-        name = type(step.optimizer).__name__
-        sharding = {profile.sharding for profile in profiles(step.optimizer)}
-        if "fixed" in sharding and self.scale.workers > 1:
+    def _turn_off_sharding(self, update: _Update) -> None:
+        name = type(update.optimizer).__name__
+        sharding = {profile.sharding for profile in profiles(update.optimizer)}
+        if "fixed" in sharding and self.step.workers > 1:
             raise sharding_error(name)
         if "optional" in sharding:
             self.scale.log_once(f"{name} shards its step under DDP; here each worker steps all parameters")
-            step.enter(default_group(GroupOfOne(name)))
+            update.enter(default_group(GroupOfOne(name)))
 
-    def _watch_for_overwriting(self, step: _Step) -> None:
+    def _watch_for_overwriting(self, update: _Update) -> None:
         """Watch a real step of an optimizer whose probe has not shown that it keeps increments."""
-        if not any(each.failure or each.loses_increments for each in profiles(step.optimizer)):
+        if not any(each.failure or each.loses_increments for each in profiles(update.optimizer)):
             return
-        trained = (tensor for tensor in held([step.optimizer]) if tensor.grad is not None and is_dense(tensor))
+        trained = (tensor for tensor in held([update.optimizer]) if tensor.grad is not None and is_dense(tensor))
         without_copy = (tensor for tensor in trained if not any(tensor in copies for copies in self.copies[1:]))
         if (largest := max(without_copy, key=Tensor.numel, default=None)) is not None:
-            step.enter(torch.compiler.set_stance("force_eager"))  # compiled code cannot be watched
+            update.enter(torch.compiler.set_stance("force_eager"))  # compiled code cannot be watched
             detector = OverwriteDetector(largest).__enter__()
             # It must not see the other callbacks read the parameter, and its error must not keep them from running.
-            step.undo = [detector.stop, *step.undo, partial(detector.check, step.optimizer)]
+            update.undo = [detector.stop, *update.undo, partial(detector.check, update.optimizer)]

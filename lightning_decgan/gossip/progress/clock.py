@@ -126,14 +126,18 @@ def set_rates(optimizers: Iterable[Optimizer], rates: Sequence[float]) -> None:
 class Clock:
     """Sends this worker's batch records, and stores the records of all workers from this worker's position on.
 
+    Args:
+        mesh: the connections to the other workers.
+        on_record: gets the steps of the furthest record when records have arrived or were published. It runs on any
+            thread, with the mesh's lock held.
+
     Attributes:
         is_shared: whether `publish` sends records by itself; otherwise they wait for a call of `flush`.
         furthest: the furthest record.
         end: the last record of the latest epoch that a worker has ended.
-        on_record: a callback that runs, with the mesh's lock held, when records have arrived or were published.
     """
 
-    def __init__(self, mesh: Mesh, is_shared: bool) -> None:
+    def __init__(self, mesh: Mesh, is_shared: bool, on_record: Callable[[int], None] = lambda steps: None) -> None:
         self._mesh, self._session, self.is_shared = mesh, mesh.session, is_shared
         self._records: dict[Position, BatchRecord] = {}
         self._unsent = deque[BatchRecord](maxlen=_KEPT_RECORDS)
@@ -143,7 +147,7 @@ class Clock:
         self._witnesses: set[int] = set()  # the names of the workers that were training when this one began to join
         self._own_record: Callable[[], BatchRecord] = BatchRecord
         self.furthest, self.end = BatchRecord(), BatchRecord(epoch=-1)
-        self.on_record: Callable[[], None] = lambda: None
+        self._on_record = on_record
         mesh.on("batch records", self._hear_message)
         mesh.watchers.append(self.read_statuses)
 
@@ -212,7 +216,7 @@ class Clock:
                     self.end = merged
                 if len(self._records) > _KEPT_RECORDS:
                     del self._records[next(iter(self._records))]  # the one that was stored first
-            self.on_record()
+            self._on_record(self.furthest.steps)
 
     def publish(self, record: BatchRecord, is_urgent: bool = False) -> None:
         """Publish the record of a batch that this worker has completed. Records are sent in bundles, unless urgent."""

@@ -54,6 +54,29 @@ class Freshness:
         self.amount += factor * self.per_step
         self.steps += 1
 
+    def see_exchange(self, increment: float, gap: float, least_fresh_amount: float, has_caught_up: bool) -> None:
+        """Apply what an exchange has found out, when its increments are added.
+
+        Args:
+            increment: what its swaps add to `amount`.
+            gap: by how much the amounts differed in the last swap that was accepted.
+            least_fresh_amount: weights that hold less are stale.
+            has_caught_up: whether a neighbour has replaced all weights since they became stale.
+        """
+        self.amount += increment
+        self.gap = gap
+        self.is_stale = (self.is_stale and not has_caught_up) or self.amount < least_fresh_amount
+
+    def begin_join(self, amount: float) -> None:
+        """Note that a joining worker has weights that hold this much training. They are stale until `end_join`."""
+        self.amount = amount
+        self.is_stale = True
+
+    def end_join(self, is_stale: bool, is_catching_up: bool) -> None:
+        """Note what a worker has found out about its weights when the run has reached its first batch."""
+        self.is_stale = is_stale
+        self.is_catching_up = is_catching_up
+
 
 class FreshnessWatch:
     """Publishes this worker's `Freshness`, and compares it with what the other workers have published.

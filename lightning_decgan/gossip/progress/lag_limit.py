@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 
-from lightning_decgan.gossip.progress.clock import Clock
 from lightning_decgan.peers.transport.mesh import Mesh
 
 _LAG_SECONDS = 1.0  # workers may differ by the steps that fit into this time,
@@ -34,20 +33,31 @@ class LagLimit:
     Attributes:
         steps: how many steps the others may be ahead of this worker.
         done: the number of steps that this worker has completed or skipped.
-        is_needed: whether the others must wait for this worker, which is not so if it can skip what it has missed.
     """
 
-    def __init__(self, mesh: Mesh, clock: Clock) -> None:
-        self._mesh, self._clock, self._session = mesh, clock, mesh.session
-        self.steps, self.done, self.is_needed = allowed_lag_steps(0.0), 0, False
+    def __init__(self, mesh: Mesh) -> None:
+        self._mesh, self._session = mesh, mesh.session
+        self.steps, self.done = allowed_lag_steps(0.0), 0
+        self._is_needed = False
         self._limit: int | None = None
 
-    def follow(self) -> None:
+    def move(self, done: int, steps: int, is_needed: bool, furthest_steps: int) -> None:
+        """Record this worker's progress, and `follow`. The limit is not needed if it can skip what it has missed."""
+        self.done, self.steps, self._is_needed = done, steps, is_needed
+        self.follow(furthest_steps)
+
+    def withdraw(self) -> None:
+        """Let the others run ahead until the next `move`."""
+        with self._mesh.changed:
+            self._is_needed = False
+            self._publish(None)
+
+    def follow(self, furthest_steps: int) -> None:
         """Publish, move or withdraw this worker's limit, by how far it is behind the furthest worker."""
         with self._mesh.changed:
-            behind = self._clock.furthest.steps - self.done
+            behind = furthest_steps - self.done
             limit = self.done + self.steps
-            if not self.is_needed or behind <= self.steps // 4:
+            if not self._is_needed or behind <= self.steps // 4:
                 self._publish(None)
             elif self._limit is None:
                 self._publish(limit if behind >= self.steps // 2 else None)

@@ -22,18 +22,18 @@ class Pacing:
     """Tracks how far this worker is behind the run, and decides whether it skips steps or the others wait for it.
 
     Attributes:
-        has_skipped: whether this worker has skipped a step since the caller last cleared this flag.
+        has_skipped: whether this worker has skipped a step since the last mean.
     """
 
-    def __init__(self, peers: Peers, clock: Clock, roster: Roster) -> None:
+    def __init__(self, peers: Peers, clock: Clock, roster: Roster, lag_limit: LagLimit) -> None:
+        self._mesh = peers.mesh
         self._world, self._collectives = peers.world, peers.collectives
         self._clock, self._roster = clock, roster
-        self._lag_limit = LagLimit(peers.mesh, clock)
+        self._lag_limit = lag_limit
         self.has_skipped = False
         self._was_away = False  # this worker has missed much of the run, and skips steps until it has caught up
         self._is_held_up = False  # this worker has fallen behind at steps that it may not skip, so the others wait
         self._last_lag = 0  # the steps by which it stayed behind when it last chose what to skip
-        clock.on_record = self._lag_limit.follow  # also in the middle of this worker's step
 
     @property
     def skips(self) -> bool:
@@ -42,24 +42,31 @@ class Pacing:
 
     def note_progress(self, steps: int) -> None:
         """Record the steps that this worker has completed or skipped, and make the others wait if it cannot keep up."""
-        roster, limit = self._roster, self._lag_limit
+        roster = self._roster
         # A slower worker that trains every step stays at any lag limit for good, and would train on older schedules.
         sets_the_pace = roster.is_slower and not roster.may_skip
         allowed_lag = roster.most_lag or allowed_lag_steps(0.0 if sets_the_pace else roster.step_seconds)
-        limit.done, limit.steps = steps, allowed_lag
         behind = self._clock.furthest.steps - steps
-        has_caught_up = behind <= limit.steps // 4
-        is_away = behind > 2 * limit.steps and behind * roster.step_seconds > _AWAY_SECONDS
+        has_caught_up = behind <= allowed_lag // 4
+        is_away = behind > 2 * allowed_lag and behind * roster.step_seconds > _AWAY_SECONDS
         self._was_away = roster.may_skip and not has_caught_up and (self._was_away or is_away)
         self._is_held_up &= not has_caught_up
-        limit.is_needed = not self._world.is_outside and (self._is_held_up or roster.most_lag > 0 or not self.skips)
-        limit.is_needed &= not roster.is_follower  # it is never behind its leader
-        limit.follow()
+        is_needed = not self._world.is_outside and (self._is_held_up or roster.most_lag > 0 or not self.skips)
+        is_needed &= not roster.is_follower  # it is never behind its leader
+        with self._mesh.changed:  # records arrive on another thread
+            self._lag_limit.move(steps, allowed_lag, is_needed, self._clock.furthest.steps)
+
+    def see_skip(self) -> None:
+        """Note that this worker has missed steps, so that its moving averages are behind."""
+        self.has_skipped = True
+
+    def see_mean(self) -> None:
+        """Note that a mean replaces this worker's moving averages."""
+        self.has_skipped = False
 
     def let_others_go_ahead(self) -> None:
         """Let the others run ahead of this worker until the next `note_progress`, because it pauses or has finished."""
-        self._lag_limit.is_needed = False
-        self._lag_limit.follow()
+        self._lag_limit.withdraw()
 
     def choose(
         self, position: Position, may_skip: Callable[[BatchRecord], bool] = lambda record: True, is_idle: bool = False

@@ -37,6 +37,14 @@ class Pending:
         """Leave the device's memory to the next batch."""
         self.values = {name: value.to(CPU) for name, value in self.values.items()}
 
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the increments on the CPU, for a checkpoint."""
+        return {name: value.to(CPU) for name, value in self.values.items()}
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        """Restore `state_dict`."""
+        self.values = {name: value.clone() for name, value in state.items()}
+
     def cancel_if(self, condition: Tensor) -> None:
         """Set all increments to zero if a boolean on the device is true. This does not wait for the device."""
         if self.values:

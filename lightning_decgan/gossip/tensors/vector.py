@@ -49,6 +49,7 @@ class FlatVector:
         named_tensors: names and floating-point or complex tensors on one device, in the same order on every worker.
         anchor_offset: what to add to a tensor to get the point that is exchanged; `None`: the tensor itself is.
             Optimistic optimizers take gradients at `Z = X - u` and gossip `X`: for their parameters this returns `u`.
+        pending: the pending increments of the vector that this one replaces.
 
     Example:
         >>> weight, bias = torch.ones(2, 2), torch.zeros(3, dtype=torch.float64)
@@ -66,12 +67,13 @@ class FlatVector:
         self,
         named_tensors: Iterable[tuple[str, Tensor]],
         anchor_offset: Callable[[Tensor], Tensor | None] | None = None,
+        pending: Pending | None = None,
     ) -> None:
         named = list(named_tensors)
         self.tensors: tuple[Tensor, ...] = tuple(tensor for _, tensor in named)
         self.names = tuple(name for name, _ in named)
         self.copies: Sequence[Mapping[Tensor, Tensor]] = ()  # optimizers' copies of tensors, which get increments too
-        self.pending = Pending()
+        self.pending = pending or Pending()
         self.codebooks: Mapping[str, Codebook] = {}  # the codebooks whose rows are among the tensors
         self.exact: FlatVector | None = None  # further tensors that gossip, and are never compressed
         self.layout = tuple(describe_tensors(named, "tensor"))

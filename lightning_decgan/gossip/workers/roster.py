@@ -199,6 +199,11 @@ class Roster:
         self.lost = tuple(sorted({*self.lost, *lost} - {*view.workers}))
         return True
 
+    def note_own_join(self, step: int) -> None:
+        """Log the workers that this one has joined. It counts as new until it has measured its speed."""
+        self.note_changes(step)
+        self.is_new = True
+
     def publish_speed(self, step: int) -> None:
         """Publish this worker's step and speed in a run with rounds, where they change no weight."""
         self._last_report_time = time.perf_counter()

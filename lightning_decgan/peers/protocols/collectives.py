@@ -109,10 +109,6 @@ class Collectives:
         meetings: the number of this session's collectives in which all workers have waited for each other.
         prepare: a callback that runs before each collective in which all workers wait for each other.
         arrive: a callback that runs after that, and waits for the other workers of this one's group.
-        before: a callback that runs before a collective of any group. It returns the number of the next gossip
-            exchange.
-        after: a callback that runs after a collective of all workers. It gets the highest number that `before` returned
-            on any worker, and all workers continue from that exchange.
         explain_loss: a callback that runs when a worker has gone, and raises an error if it knows the cause.
         on_wait: a callback that runs, with the mesh's lock held, when this worker begins to wait.
         last: the description and the moment of the latest collective of all workers.
@@ -147,8 +143,22 @@ class Collectives:
         mesh.on("absent", lambda message: self._hear_absent(_key(message.head), message.worker))
         world.on_enter = self._enter_moment
 
+    def follow_gossip(
+        self, before: Callable[[], int], after: Callable[[int], object], *, outlive_losses: bool, only_root_waits: bool
+    ) -> None:
+        """Keep the collectives in step with a training's gossip, until `forget_gossip`.
+
+        Args:
+            before: runs before a collective of any group. It returns the number of the next gossip exchange.
+            after: runs after a collective of all workers. It gets the highest number that `before` returned on any
+                worker, and all workers continue from that exchange.
+            outlive_losses, only_root_waits: see the attributes. They also hold for the collectives after the training.
+        """
+        self.before, self.after = before, after
+        self.outlive_losses, self.only_root_waits = outlive_losses, only_root_waits
+
     def forget_gossip(self) -> None:
-        """Reset the gossip callbacks `before`, `after` and `explain_loss`."""
+        """Reset the callbacks of `follow_gossip`, and `explain_loss`."""
         self.explain_loss: Callable[[], None] = lambda: None
         self.before: Callable[[], int] = lambda: 0
         self.after: Callable[[int], object] = lambda round_number: None
