@@ -152,7 +152,8 @@ class Collectives:
             before: runs before a collective of any group. It returns the number of the next gossip exchange.
             after: runs after a collective of all workers. It gets the highest number that `before` returned on any
                 worker, and all workers continue from that exchange.
-            outlive_losses, only_root_waits: see the attributes. They also hold for the collectives after the training.
+            outlive_losses: whether to continue without a lost worker, also after the training.
+            only_root_waits: whether `reduce_to` lets the other workers go on, also after the training.
         """
         self.before, self.after = before, after
         self.outlive_losses, self.only_root_waits = outlive_losses, only_root_waits
