@@ -84,7 +84,9 @@ class Timer(Callback):
         if step >= self._first and (step - self._first) % STRETCH_STEPS == 0:
             self._marks.append((DeviceEvent(module.device), *((totals.bytes_sent, totals.swaps) if totals else (0, 0))))
         if totals:
-            codecs = [link.auto for link in [*trainer.strategy.engine._gossiper.exchange._links.values()] if link.auto]
+            codecs = [
+                link.auto for link in [*trainer.strategy.engine._parts.gossiper.exchange._links.values()] if link.auto
+            ]
             self._parts.append(codecs[0].size.blocks / codecs[0].blocks.count if codecs else 0.0)
             self.found["bits"] = codecs[0].size.bits if codecs else 32
         if step == self._last:

@@ -187,7 +187,7 @@ def _layers(millions: int) -> torch.nn.ParameterList:
 
 
 def _leave(node: Node) -> None:
-    node.engine._peers.collectives.gather_values("the end of the benchmark", None)
+    node.engine._parts.peers.collectives.gather_values("the end of the benchmark", None)
     node.engine.release()  # without a last mean
 
 

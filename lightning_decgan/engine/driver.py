@@ -104,12 +104,12 @@ class LoopDriver:
 
     def keeping_weights(self) -> ExitStack:
         """Return a context for the end of a step, after which open forward passes still have their weights."""
-        return pending_passes.keeping_weights(self.engine._gossiper.vector.tensors)
+        return pending_passes.keeping_weights(self.engine._parts.gossiper.vector.tensors)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the loop and of this worker's gossip."""
         engine, connection = self.engine, self._connection
-        engine._launcher.journal.add(Note.STATE_TAKEN, text=str(engine.steps))
+        engine._parts.launcher.journal.add(Note.STATE_TAKEN, text=str(engine.steps))
         gossip = engine.state_dict() if engine.plan.has_shards else None
         own = {"worker": connection.worker, "workers": connection.world.size, "gossip": gossip}
         return self._loop.state_dict() | own
@@ -122,13 +122,13 @@ class LoopDriver:
         if all(connection.collectives.gather_values("load_state_dict", bool(is_own_state)).values()):
             self.engine.resume(state["gossip"])
         else:
-            self.engine._gossiper.exchange.begin_outer_step()
+            self.engine._parts.gossiper.exchange.begin_outer_step()
         self.begin_step()
 
     def apply_open_swaps(self) -> None:
         """Add the increments of the swaps that are open, as the neighbours do. Call this when the loop has ended."""
-        self.engine._gossiper.settle()
-        self.engine._gossiper.add_pending()
+        self.engine._parts.gossiper.settle()
+        self.engine._parts.gossiper.add_pending()
 
     def wait_for_group(self) -> None:
         """Follow the other members of this worker's group until their loops have ended too."""

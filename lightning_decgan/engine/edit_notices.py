@@ -25,11 +25,12 @@ class Notices:
     """
 
     def __init__(self, engine: Engine, edits: Edits, has_epoch_hooks: Callable[[], bool]) -> None:
-        self._mesh, self._world = engine._peers.mesh, engine._peers.world
+        self._mesh, self._world = engine.connection._mesh, engine.connection.world
         self._engine = engine
         self._edits, self._has_epoch_hooks = edits, has_epoch_hooks
-        self._sharing = engine._sites.sharing_in_training(engine._sharing.declarations.module)
-        self._may_wait = not engine.plan.shares_progress and engine._settings.max_delay == 0
+        parts = engine._parts
+        self._sharing = parts.sites.sharing_in_training(parts.sharing.declarations.module)
+        self._may_wait = not engine.plan.shares_progress and parts.settings.max_delay == 0
         # The worker that has promised a notice for the next epoch, if any.
         self._promised_by = None if self._world.is_outside else self._world.workers[0]
         self._is_joining = self._world.is_outside  # then the notice of its first epoch may have been sent without it

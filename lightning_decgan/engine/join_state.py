@@ -40,7 +40,7 @@ class JoinStates:
 
     def __init__(self, engine: Engine, describe: Callable[[], dict[str, Any]]) -> None:
         self._engine, self._describe = engine, describe
-        self._mesh, self._world = engine._peers.mesh, engine._peers.world
+        self._mesh, self._world = engine.connection._mesh, engine.connection.world
         self._since = self._mesh.members.own.since  # a worker announces a new first batch each time it joins
         self._known = self._members()
         self._sent: dict[int, tuple[Any, np.ndarray]] = {}  # the head and body of the message to each newcomer
@@ -71,7 +71,7 @@ class JoinStates:
         Raises:
             RunEnded: the training has ended before this worker's first batch.
         """
-        mesh, group, swaps = self._mesh, self._engine.group, self._engine._peers.swaps
+        mesh, group, swaps = self._mesh, self._engine.group, self._engine.connection._peers.swaps
         inbox = mesh.inbox["join state"]
         asked = time.perf_counter()
 
@@ -94,7 +94,7 @@ class JoinStates:
                 return False
             asked = time.perf_counter()
             mesh.send_all("join state again", None)
-            return any(worker in self._engine._peers.collectives.awaited for worker in earlier_workers())
+            return any(worker in self._engine.connection.collectives.awaited for worker in earlier_workers())
 
         def should_wake() -> bool:
             # The others may take a mean before they come here, and for that they wait for the answers to their swaps.

@@ -20,7 +20,7 @@ class Promises:
     """Publishes this worker's promise for an epoch, and waits for those of the others."""
 
     def __init__(self, engine: Engine) -> None:
-        self._mesh, self._world, self._clock = engine._peers.mesh, engine._peers.world, engine.clock
+        self._mesh, self._world, self._clock = engine.connection._mesh, engine.connection.world, engine.clock
 
     def make(self, plan_id: list[int]) -> None:
         """Promise to finish this worker's share of a plan without skipping a batch."""

@@ -21,7 +21,7 @@ class RunsRates:
     """Publishes this worker's learning rates, and replaces them if they are not the run's."""
 
     def __init__(self, engine: Engine) -> None:
-        self._engine, self._mesh = engine, engine._peers.mesh
+        self._engine, self._mesh = engine, engine.connection._mesh
         self._own: dict[Position, Sequence[float]] = {}
         self._heard: dict[Position, Sequence[float]] = {}
         self._followed: Sequence[float] = ()  # empty while the script's own rates are used
@@ -49,7 +49,7 @@ class RunsRates:
     def apply(self) -> None:
         """Overwrite the rates that the script has set, if they have been found to differ."""
         if self._followed:
-            set_rates(self._engine._optimizers.given, self._followed)
+            set_rates(self._engine._parts.optimizers.given, self._followed)
 
     def _compare(self, record: BatchRecord) -> None:
         mesh, view = self._mesh, self._mesh.view

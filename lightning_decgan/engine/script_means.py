@@ -60,7 +60,7 @@ class ScriptMeans:
 
     def __init__(self, engine: Engine) -> None:
         self._engine, self._consensus = engine, engine.consensus
-        self._mesh, self._collectives = engine._peers.mesh, engine._peers.collectives
+        self._mesh, self._collectives = engine.connection._mesh, engine.connection.collectives
         self._has_ended = self._is_busy = self._is_closed = self._is_between_steps = False
         self._thread, self._pid = threading.current_thread(), os.getpid()
         self._has_turn: threading.Thread | None = None
@@ -161,13 +161,13 @@ class ScriptMeans:
         return threading.current_thread() is self._thread and os.getpid() == self._pid
 
     def _has_loaded_weights(self) -> bool:
-        with self._engine._gossiper.reloads.updating():
-            return self._engine._gossiper.reloads.is_reloaded_now()
+        with self._engine._parts.gossiper.reloads.updating():
+            return self._engine._parts.gossiper.reloads.is_reloaded_now()
 
     def _unseen(self, change: Callable[[], None]) -> None:
         """Change the weights, without that counting as a load, or spoiling a backward pass."""
         with (
-            self._engine._gossiper.reloads.updating(),
+            self._engine._parts.gossiper.reloads.updating(),
             hidden_from_autograd(self._consensus.inventory.tensors().values()),
         ):
             change()

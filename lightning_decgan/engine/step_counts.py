@@ -43,7 +43,7 @@ class StepCounts:
     """
 
     def __init__(self, engine: Engine) -> None:
-        self._engine, self._mesh = engine, engine._peers.mesh
+        self._engine, self._mesh = engine, engine.connection._mesh
         self._history = deque[tuple[Position, int]](maxlen=_KEPT_BATCHES)  # the steps of each recent batch
         self._questions: list[Message] = []
         self._skipped: dict[str, int] = {}  # by the batch's position
@@ -77,7 +77,7 @@ class StepCounts:
 
     def end_epoch(self) -> int:
         """If the workers have just met, return the skipped steps to take off the count. All must call this."""
-        collectives, (epoch, *_) = self._engine._peers.collectives, self._engine._peers.world.moment
+        collectives, (epoch, *_) = self._engine.connection.collectives, self._engine.connection.world.moment
         _, last_meeting = collectives.last
         if last_meeting[:2] != (epoch, LAST) or self.asked_in > epoch:  # after a meeting, all have heard each question
             return 0
@@ -109,7 +109,7 @@ class StepCounts:
             return {*others()} - self._engine.roster.skipping - {mesh.worker, *answers()}
 
         def have_answered() -> bool:
-            for worker in {*self._engine._peers.world.present()} - {mesh.worker, *answers()}:
+            for worker in {*self._engine.connection.world.present()} - {mesh.worker, *answers()}:
                 if asked.get(worker, False) != (connection := mesh.connection_to(worker)):
                     asked[worker] = connection
                     mesh.send(worker, _QUESTION, question)

@@ -28,6 +28,8 @@ def test_only_the_engine_uses_its_private_parts_and_the_mesh(part):
     assert [(file.name, each) for file in files for each in trespasses(file.read_text(encoding="utf-8"))] == []
 
 
-@pytest.mark.parametrize("source", ["self._engine._gossiper.settle()", "run.collectives.mesh", "connection._settings"])
+@pytest.mark.parametrize(
+    "source", ["self._engine._parts.gossiper.settle()", "run.collectives.mesh", "connection._settings"]
+)
 def test_a_trespass_is_found(source):
     assert trespasses(source)

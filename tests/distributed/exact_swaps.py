@@ -57,7 +57,7 @@ def train(device, settings, keep_busy=lambda: None, rows=300, state=None, save=l
             if node.progress == STEPS // 2:
                 save(copy.deepcopy(node.state_dict()))
         weights = flat(model)
-        is_shared = any(map(node.engine._peers.swaps.memory.is_shared_with, range(node.world_size)))
+        is_shared = any(map(node.engine._parts.peers.swaps.memory.is_shared_with, range(node.world_size)))
     return weights, is_shared
 
 
@@ -91,7 +91,7 @@ def first_compressed_step(device, keep_busy, slow_copy=lambda: None, steps=20, *
                 keep_busy()
                 pull(model, optimizer, node.rank)
                 node.step()
-                if found is None and isinstance(node.engine._exchanges.compression, Auto):
+                if found is None and isinstance(node.engine._parts.exchanges.compression, Auto):
                     found = node.progress
     finally:
         FlatBuffer.copy_to_host = copy_to_host

@@ -106,7 +106,10 @@ def fit(folder, settings, codes=8, checkpoint=None):
     trainer = make_trainer(strategy, 4, max_epochs=4, callbacks=[saver], enable_checkpointing=True)
     trainer.fit(module, ckpt_path=checkpoint and Path(folder, checkpoint))
     found = {"start": start, "own": module.own, "mean": module.state_dict(), "errors": module.errors}
-    return found | {"names": [*strategy.engine._gossiper.vector.names], "events": [e.kind for e in strategy.events]}
+    return found | {
+        "names": [*strategy.engine._parts.gossiper.vector.names],
+        "events": [e.kind for e in strategy.events],
+    }
 
 
 SETTINGS = {

@@ -169,7 +169,7 @@ def fit_at_own_pace() -> list[int]:
         def on_train_batch_start(self, trainer: Trainer, module: Any, batch: Any, number: int) -> None:
             time.sleep(0.005 if trainer.is_global_zero else 0.05)
             if trainer.is_global_zero and number % 10 == 9:  # or its whole epoch could pass in one stall of worker 1
-                trainer.strategy.engine._gossiper.wait()
+                trainer.strategy.engine._parts.gossiper.wait()
 
         def on_train_epoch_end(self, trainer: Trainer, *_: Any) -> None:
             swaps.append(trainer.strategy.totals.swaps - sum(swaps))

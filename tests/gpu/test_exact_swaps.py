@@ -54,7 +54,7 @@ def watch_memory():
             for _ in range(2):  # each epoch forks a process while messages are in use
                 for _ in DataLoader(range(3), num_workers=1, multiprocessing_context="fork"):
                     node.step()
-            node.engine._gossiper.wait()
+            node.engine._parts.gossiper.wait()
             peak_bytes = torch.cuda.max_memory_allocated() - before
     finally:
         Swaps.post, Swaps.take = post, take

@@ -99,7 +99,7 @@ def test_a_newcomer_that_is_awaited_without_a_join_state_announces_a_later_batch
         mesh.inbox["join state"].append(Message(0, [1, 7, 40], pack({"batch": 39}), {}))
 
     node = SimpleNamespace(
-        _peers=SimpleNamespace(mesh=mesh, world=SimpleNamespace(workers=()), collectives=newcomer, swaps=Mock()),
+        connection=Mock(_mesh=mesh, world=SimpleNamespace(workers=()), collectives=newcomer),
         group=newcomer.group,
         between_batches=bool,
         wait=lambda *arguments: mesh.wait(*arguments, timeout=20),

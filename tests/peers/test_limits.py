@@ -175,7 +175,7 @@ def test_no_memory_is_taken_for_a_body_that_is_refused(fields, monkeypatch, capl
 def test_a_node_expects_by_its_whole_model():
     model = torch.nn.Linear(100, 10)
     with Node(model, [torch.optim.SGD([model.bias])]) as node:
-        assert node.engine._peers.mesh.limits.model_bytes == 4040
+        assert node.engine._parts.peers.mesh.limits.model_bytes == 4040
     if torch.distributed.is_initialized():
         torch.distributed.destroy_process_group()
 

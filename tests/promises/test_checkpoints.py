@@ -76,7 +76,7 @@ def test_sites_resume_with_a_correction_of_zero_and_then_learn_it(lab, stored):
     def site():
         module, strategy, is_zero = Regression(), DecentralizedGossipStrategy(data="own"), []
         watch = LambdaCallback(
-            on_train_batch_start=lambda *_: is_zero.append(strategy.engine._correction.values is None),
+            on_train_batch_start=lambda *_: is_zero.append(strategy.engine._parts.correction.values is None),
             on_train_batch_end=lambda *_: time.sleep(0.05),
         )
         trainer = make_trainer(strategy, 1, num_nodes=2, max_steps=40, limit_val_batches=0, callbacks=[watch])

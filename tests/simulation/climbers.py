@@ -91,7 +91,13 @@ class Climber:
         self.node = node
         now = self.lab.kernel.now
         self.batches.append(
-            Batch(now, node.engine.steps, self.height, node.engine._peers.world.size, node.engine._freshness.is_stale)
+            Batch(
+                now,
+                node.engine.steps,
+                self.height,
+                node.engine._parts.peers.world.size,
+                node.engine._parts.freshness.is_stale,
+            )
         )
         time.sleep(self.seconds * self.lab.random.uniform(0.97, 1.03))
         if self.error:

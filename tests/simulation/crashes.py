@@ -32,7 +32,7 @@ LAG_STEPS, LOOK_SECONDS = 6, 0.2
 
 
 def run_of(climber):
-    return climber.node.engine._peers.mesh.members.own.run if climber.batches else climber
+    return climber.node.engine._parts.peers.mesh.members.own.run if climber.batches else climber
 
 
 class Command:

@@ -102,8 +102,8 @@ def begin(lab, **program):
     """Return a first worker, its states whenever it is copied, and `count_sent_bytes`."""
     first, copied, sent = Tuner(lab, **program), [], count_sent_bytes(lab)
     lab.wait(5)
-    make_copy = first.node.engine._training.copy
-    first.node.engine._training.copy = lambda: copied.append(first.state()) or make_copy()
+    make_copy = first.node.engine._parts.training.copy
+    first.node.engine._parts.training.copy = lambda: copied.append(first.state()) or make_copy()
     return first, copied, sent
 
 
@@ -129,7 +129,7 @@ def test_a_slow_line_carries_under_six_bits_for_each_number_that_training_change
     assert all(torch.equal(got[name], state[name]) for name in ("frozen", "table", "step"))
     assert_is_rounded(got, state, first.initial, "weight", "average")
     assert torch.allclose(got["exp_avg_sq"], state["exp_avg_sq"], rtol=1e-3, atol=0)
-    assert friend.node.engine._freshness.is_stale
+    assert friend.node.engine._parts.freshness.is_stale
     assert friend.node.engine.clock.furthest.steps >= first.node.engine.steps - 1
 
 
@@ -202,7 +202,7 @@ def test_a_newcomer_gets_the_initial_weights_and_the_frozen_tensors_that_it_lack
     got, (state,) = first_state(lab, friend), copied
     assert all(torch.equal(got[name], state[name]) for name in ("frozen", "table"))
     assert_is_rounded(got, state, first.initial, "weight")
-    assert friend.node.engine._exchanges.origin.digest() == first.node.engine._exchanges.origin.digest()
+    assert friend.node.engine._parts.exchanges.origin.digest() == first.node.engine._parts.exchanges.origin.digest()
     assert sent[first.machine] < (1.6 + 2 + 4.2 + 1 / 8) * NUMBERS
 
 
@@ -259,13 +259,13 @@ def test_gossip_catches_a_sleeper_up_and_the_other_loses_nothing(lab, has_traine
     Tuner.rate = 1e-6  # the missed steps are less than bfloat16 resolves
     first, _, sent = begin(lab, **program)
     first_state(lab, friend := Tuner(lab, first, **program))
-    lab.until(lambda: not friend.node.engine._freshness.is_stale)
+    lab.until(lambda: not friend.node.engine._parts.freshness.is_stale)
     sent.clear()
     lab.suspend(friend.machine, 25)
-    first.node.engine._peers.mesh.later(5, lambda: first.optimizer.param_groups[0].update(eps=1e-9))
-    lab.until(lambda: friend.node.engine._freshness.is_stale)
+    first.node.engine._parts.peers.mesh.later(5, lambda: first.optimizer.param_groups[0].update(eps=1e-9))
+    lab.until(lambda: friend.node.engine._parts.freshness.is_stale)
     lost_before = first.node.engine.steps - first.steps_in_weights()
-    lab.until(lambda: not friend.node.engine._freshness.is_stale, 60)
+    lab.until(lambda: not friend.node.engine._parts.freshness.is_stale, 60)
     steps_ahead = friend.node.engine.steps - first.node.engine.steps  # each trains at its own pace
     assert friend.steps_in_weights() == pytest.approx(first.steps_in_weights() + steps_ahead, abs=1)
     lab.wait(10)
@@ -277,7 +277,9 @@ def test_gossip_catches_a_sleeper_up_and_the_other_loses_nothing(lab, has_traine
 def as_run(node):
     """Return what sending a checkpoint needs of a Trainer's `Run`."""
     engine, connection = node.engine, node.engine.connection
-    run = SimpleNamespace(worker=node.rank, connection=connection, sites=connection.sites, settings=engine._settings)
+    run = SimpleNamespace(
+        worker=node.rank, connection=connection, sites=connection.sites, settings=engine._parts.settings
+    )
     run.world, run.collectives, run.directory = connection.world, connection.collectives, connection.directory
     run.is_connected = True
     run.module = torch.nn.Identity()

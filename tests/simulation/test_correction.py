@@ -91,7 +91,7 @@ class Site:
                     falling.step()
                 self.node.step()
             self.node.average()  # ends the open swaps
-            self.correction = self.node.engine._correction.values
+            self.correction = self.node.engine._parts.correction.values
 
     def trainer(self, **options):
         options |= {"max_steps": self.steps, "accumulate_grad_batches": 2, "gradient_clip_val": 6.0}
@@ -206,10 +206,10 @@ def test_fragments_and_other_messages_keep_the_sum_at_zero(lab, settings):
     sites = [Site(lab, weight=each, seconds=0.05, settings=settings | {"min_workers": 2}, **program) for each in (1, 2)]
     start(lab, *sites, mbit=100 if settings else 0.4)
     lab.until(lambda: all(site.node and site.node.engine.steps > 20 for site in sites))  # both know each other's speed
-    generation = sites[0].node.engine._correction.ledger.generation
+    generation = sites[0].node.engine._parts.correction.ledger.generation
     assert error(sites) < 0.02
     assert_sum_is_zero(sites)
-    assert [site.node.engine._correction.ledger.generation for site in sites] == [
+    assert [site.node.engine._parts.correction.ledger.generation for site in sites] == [
         generation + 1
     ] * 2  # the end resets it
 
@@ -241,7 +241,9 @@ def test_the_sum_is_zero_after_sites_have_left_joined_slept_and_lost_connections
 @simulated
 def test_a_checkpoint_holds_no_correction_and_the_resumed_run_reaches_the_pooled_optimum(lab):
     first, second = start(lab, Site(lab), Site(lab))
-    lab.until(lambda: first.node and first.node.engine._correction.values is not None and first.node.engine.steps > 40)
+    lab.until(
+        lambda: first.node and first.node.engine._parts.correction.values is not None and first.node.engine.steps > 40
+    )
     checkpoint = copy.deepcopy(first.node.state_dict())
     assert checkpoint["gossip"] is None
     first.worker.kill()

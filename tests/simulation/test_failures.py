@@ -33,7 +33,7 @@ def test_a_node_that_raises_has_failed_and_not_ended_its_run(lab, error, on_fail
 @simulated
 def test_a_busy_worker_of_this_machine_whose_connection_ends_is_not_taken_for_dead(lab):
     _, second = start(lab, [lab.network.add()] * 2)
-    (link,) = second.node.engine._peers.mesh.links.values()
+    (link,) = second.node.engine._parts.peers.mesh.links.values()
     link.writer.transport.abort()
     lab.workers[1].freeze(6)
     lab.finish(60)
@@ -69,10 +69,10 @@ def test_a_machine_that_was_killed_and_returns_keeps_its_links(lab):
     lab.wait(10)
     returned = Climber(lab, steps=200).start(first, killed.machine)
     lab.until(lambda: len(returned.batches) > 4)
-    links, connections = dict(returned.node.engine._peers.mesh.links), len(lab.network.sockets)
+    links, connections = dict(returned.node.engine._parts.peers.mesh.links), len(lab.network.sockets)
     lab.wait(20)
     assert len(links) == 2
-    assert returned.node.engine._peers.mesh.links == links
+    assert returned.node.engine._parts.peers.mesh.links == links
     assert len(lab.network.sockets) == connections
     assert not returned.worker.said("joining the run again")
     lab.finish(120)

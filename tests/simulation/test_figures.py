@@ -31,7 +31,7 @@ def test_both_machines_report_what_each_has_trained_and_warn_of_nothing(lab, epo
     logging.getLogger("lightning_decgan").addHandler(handler)
     climbers = two_homes(lab, delay_seconds=20.0, steps=60, epoch_samples=epoch_samples, settings={"data": "shared"})
     lab.wait(30)
-    assert "Measured so far:" in status.describe(climbers[0].node.engine._peers.mesh.members.table())
+    assert "Measured so far:" in status.describe(climbers[0].node.engine._parts.peers.mesh.members.table())
     lab.finish()
     totals = [climber.node.engine.measurements.totals for climber in climbers]
     for climber in climbers:

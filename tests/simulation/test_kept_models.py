@@ -50,7 +50,7 @@ def fit(lab, pace, callbacks_of, evaluate="consensus", path=None, model=Apart, *
         trainer.fit(model(), DataLoader(range(8)), DataLoader(range(2)), ckpt_path=path)
 
     def counted(engine, **options):
-        means.append(engine._training._trainer.current_epoch)
+        means.append(engine._parts.training._trainer.current_epoch)
         take_average(engine, **options)
 
     with pytest.MonkeyPatch.context() as patch:

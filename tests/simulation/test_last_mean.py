@@ -242,7 +242,7 @@ def losses_on_digits(lab, rate, steps_before):
                 time.sleep(0.1)
                 step(model, optimizer)
                 node.step()
-            node.engine._gossiper.finish()
+            node.engine._parts.gossiper.finish()
             own = nn.utils.parameters_to_vector(model.parameters()).detach()
         return own, loss(model).item()
 

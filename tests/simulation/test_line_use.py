@@ -37,8 +37,8 @@ class Idlers:
                 optimizer.step()
                 node.step()
                 self.between_steps(node)
-            node.engine._peers.swaps.close()
-            node.engine._gossiper.settle()
+            node.engine._parts.peers.swaps.close()
+            node.engine._parts.gossiper.settle()
             kernel.sleep(60)
 
         self._lab = lab
@@ -58,7 +58,7 @@ class Idlers:
         self.is_over = True
         self._lab.wait(5)
         assert not any(worker.error for worker in self._lab.workers)
-        return [self.nodes[rank].engine._gossiper.exchange._link(1 - rank) for rank in (0, 1)]
+        return [self.nodes[rank].engine._parts.gossiper.exchange._link(1 - rank) for rank in (0, 1)]
 
 
 @pytest.mark.parametrize("offset", [0.0, 0.5])
@@ -89,7 +89,7 @@ def test_on_a_gpu_a_message_takes_all_memory_for_fragments_and_no_exchange_takes
     assert max(held) == 250
     assert held[-40:].count(250) > 30
     idlers.end()
-    exchanges = [idlers.nodes[rank].engine._gossiper.exchange for rank in range(4)]
+    exchanges = [idlers.nodes[rank].engine._parts.gossiper.exchange for rank in range(4)]
     assert not any(exchange.has_open_swaps for exchange in exchanges)
     for rank, exchange in enumerate(exchanges):
         assert all(link.swaps == exchanges[other]._link(rank).swaps > 5 for other, link in exchange._links.items())
@@ -101,7 +101,7 @@ def test_settling_applies_two_answers_that_do_not_fit_into_one_exchange(lab):
     idlers, settled = Idlers(lab, mbits=[MBIT / 2] * 2, size=500 * 256), []
 
     def settle(node):
-        gossiper = node.engine._gossiper
+        gossiper = node.engine._parts.gossiper
         if node.rank == 1 and gossiper.totals.steps % 6 == 0:
             kernel.sleep(2 * STEP_SECONDS)
         elif node.rank == 0 and len(gossiper.exchange._open.get(1, ())) == 2:
@@ -130,7 +130,9 @@ def test_with_rounds_a_gpu_fills_its_line_unless_that_holds_up_collectives(
         while True:
             kernel.sleep(step_seconds / 2)
             if has_collectives:
-                node.engine._peers.collectives.gather_values("the loss", 0.0)  # its latency is a quarter of a step
+                node.engine._parts.peers.collectives.gather_values(
+                    "the loss", 0.0
+                )  # its latency is a quarter of a step
             kernel.sleep(step_seconds / 2)
             optimizer.step()
             node.step()
@@ -158,7 +160,7 @@ def test_max_mbit_applies_only_between_machines(lab):
     nodes, home = [], lab.network.add()
     lab.torchrun(work, [home, home, lab.network.add()])
     lab.wait(10)
-    exchange = next(node for node in nodes if node.rank == 0).engine._gossiper.exchange
+    exchange = next(node for node in nodes if node.rank == 0).engine._parts.gossiper.exchange
     assert exchange._link(1).auto.size.is_exact
     assert exchange._link(2).auto.size.bits == 1
 
@@ -175,9 +177,9 @@ def test_both_ends_read_the_same_swaps_and_keep_their_point_when_some_are_refuse
 
     def refuse_now_and_then(node):
         if lab.random.random() < 0.2:
-            node.engine._peers.swaps.close()
+            node.engine._parts.peers.swaps.close()
             kernel.sleep(lab.random.uniform(0, 2 * STEP_SECONDS))
-            node.engine._peers.swaps.open(has_rounds=False)
+            node.engine._parts.peers.swaps.open(has_rounds=False)
 
     Link.read_difference = read_and_note
     idlers = Idlers(lab)
@@ -202,9 +204,9 @@ def test_a_link_with_two_open_swaps_recovers(lab, fault):
         if fault == "the connection breaks":
             lab.network.reset(idlers.machines[0])
         elif fault == "one end forgets":
-            node.engine._gossiper.forget()
+            node.engine._parts.gossiper.forget()
         else:
-            node.engine._gossiper.exchange._link(1 - node.rank).auto._public.add_(1)
+            node.engine._parts.gossiper.exchange._link(1 - node.rank).auto._public.add_(1)
 
     idlers = Idlers(lab)
     for _ in range(3):
@@ -222,10 +224,12 @@ def test_a_sleeper_with_two_open_swaps_catches_up_and_sets_nobody_back(lab):
     for climber in climbers:
         climber.start(awake, mbit=MBIT / 2)
     lab.until(lambda: len(sleeper.batches) > 40 and not sleeper.batches[-1].is_stale)
-    assert awake.node.engine._gossiper.exchange._link(1).auto.ahead
+    assert awake.node.engine._parts.gossiper.exchange._link(1).auto.ahead
     lab.suspend(sleeper.machine, 8)
     lab.wait(40)
     assert min(after.height - before.height for before, after in itertools.pairwise(awake.batches)) > -3
     assert not sleeper.batches[-1].is_stale
     assert sleeper.height == pytest.approx(awake.height, abs=5)
-    assert sleeper.node.engine._freshness.amount == pytest.approx(awake.node.engine._freshness.amount, abs=5)
+    assert sleeper.node.engine._parts.freshness.amount == pytest.approx(
+        awake.node.engine._parts.freshness.amount, abs=5
+    )

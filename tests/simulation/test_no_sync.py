@@ -129,7 +129,7 @@ def test_an_odd_pass_lets_no_overflow_through_and_costs_no_step(lab, overflow_at
         network, scaler = layer(), torch.amp.GradScaler("cpu")
         optimizer = torch.optim.SGD(network.parameters(), 1.0)
         with Node(network, [optimizer]) as node:
-            node.engine._replicas.scaler = scaler  # as a Trainer and Fabric do
+            node.engine._parts.replicas.scaler = scaler  # as a Trainer and Fabric do
             for step in range(16):
                 if (step, node.rank) == (2, 0):
                     loss_of(network).backward()

@@ -245,7 +245,7 @@ def test_an_interrupt_in_the_last_mean_leaves_a_model_though_the_script_has_save
 def test_a_machine_removes_its_copies_of_the_files_that_the_script_has_removed(lab):
     def train_and_save(climber):
         climber.train()
-        peers = climber.node.engine._peers
+        peers = climber.node.engine._parts.peers
         (folder := lab.folder / f"disk {peers.mesh.worker}").mkdir()
         for name in ("best", "old", "new"):
             write = partial((folder / name).write_text, str(folder) * (1 + peers.mesh.worker))

@@ -72,7 +72,7 @@ def test_a_process_that_has_ended_is_missed_on_all_machines_within_seconds(lab, 
     lab.workers[rank].kill()
     lab.wait(5)
     del climbers[rank]
-    assert [climber.node.engine._peers.mesh.members.view.gone for climber in climbers] == [
+    assert [climber.node.engine._parts.peers.mesh.members.view.gone for climber in climbers] == [
         {rank: "its process has ended"}
     ] * 3
 

@@ -53,7 +53,7 @@ def test_heartbeats_through_a_relay_carry_few_rows_and_yet_all_news(lab):
     heartbeats = [head["table"] for head in heads if "alive" in head]
     assert len(heartbeats) >= 8 * 11
     assert statistics.median(len(rows) for _, rows in heartbeats) == 2
-    mesh, its_mesh = (climber.node.engine._peers.mesh for climber in (watcher, teller))
+    mesh, its_mesh = (climber.node.engine._parts.peers.mesh for climber in (watcher, teller))
     assert max(map(mesh.members.silence, mesh.members.rows)) < 2
     assert all(row.step > 10 for row in mesh.members.living), "each row has had its turn"
     lab.run(lambda: its_mesh.note(job="news"))
@@ -61,14 +61,14 @@ def test_heartbeats_through_a_relay_carry_few_rows_and_yet_all_news(lab):
     lab.wait(2)
     assert mesh.members.status(its_mesh.worker)["job"] == "news"
     lab.wait(11)
-    assert [*mesh.members.view.gone] == [frozen.node.engine._peers.mesh.worker]
+    assert [*mesh.members.view.gone] == [frozen.node.engine._parts.peers.mesh.worker]
     assert not any(climber.worker.said("was evicted") for climber in climbers)
 
 
 @simulated
 def test_a_changed_row_overtakes_no_earlier_message_to_all(lab):
     climbers = star(lab, 4)
-    sender, receiver = (climber.node.engine._peers.mesh for climber in climbers[1:3])
+    sender, receiver = (climber.node.engine._parts.peers.mesh for climber in climbers[1:3])
     seen = []
     receiver._handlers["note"] = lambda message: seen.append(receiver.members.status(message.worker).get("job"))
 
@@ -100,7 +100,7 @@ def test_a_changed_row_reaches_a_worker_behind_a_router_before_a_later_message(l
     hub = Climber(lab).start()
     climbers = [Climber(lab).start(hub, is_behind_router=True) for _ in range(2)]
     lab.until(lambda: all(climber.batches for climber in climbers))
-    sender, receiver = (climber.node.engine._peers.mesh for climber in climbers)
+    sender, receiver = (climber.node.engine._parts.peers.mesh for climber in climbers)
     seen = []
     receiver._handlers["note"] = lambda message: seen.append(receiver.members.status(message.worker).get("job"))
 

@@ -88,7 +88,7 @@ def test_the_status_of_a_run_with_rounds_has_steps_equal_shares_and_a_verdict(la
     def wander():
         model = torch.nn.Linear(100, 1)
         with Node(model, [optimizer := torch.optim.SGD(model.parameters(), 1.0)]) as node:
-            meshes.append(node.engine._peers.mesh)
+            meshes.append(node.engine._parts.peers.mesh)
             while node.progress < 80:
                 time.sleep(0.1 + 0.1 * node.rank)
                 model.weight.grad = model.weight.detach() * min(noise, 1.0) + noise * torch.randn(1, 100)

@@ -46,8 +46,8 @@ def test_a_frozen_base_is_neither_sent_nor_copied_also_for_a_newcomer(lab, froze
             while node.progress < 40:
                 pull(model, optimizer, rank)
                 node.step()
-            kept = [*node.engine._exchanges.origin.tensors], node.engine._gossiper.vector.names
-        return kept, node.engine._peers.mesh.bytes_sent, model["adapter"].detach()
+            kept = [*node.engine._parts.exchanges.origin.tensors], node.engine._parts.gossiper.vector.names
+        return kept, node.engine._parts.peers.mesh.bytes_sent, model["adapter"].detach()
 
     first = lab.run(partial(script, 0))
     lab.wait(1)
@@ -74,8 +74,8 @@ def test_a_layer_gossips_once_any_worker_has_unfrozen_it_and_after_it_is_frozen_
                 model["late"].requires_grad_(rank in trainers and 5 <= batch < 15)
                 pull(model, optimizer, rank)
                 node.step()
-                names.append(node.engine._gossiper.vector.names)
-                origins.append(node.engine._exchanges.origin.digest())
+                names.append(node.engine._parts.gossiper.vector.names)
+                origins.append(node.engine._parts.exchanges.origin.digest())
             return names[4], names[-1], origins[-1], model["late"].detach().clone()
 
     results = in_rounds(lab, script, machines)
@@ -120,7 +120,7 @@ def test_a_parameter_that_is_updated_by_hand_gossips_and_a_moving_average_does_n
                 multiplier.grad = None
                 average.data.lerp_(multiplier.data.mean(), 0.1)
                 node.step()
-            return node.engine._gossiper.vector.names, lowest, multiplier.mean().item()
+            return node.engine._parts.gossiper.vector.names, lowest, multiplier.mean().item()
 
     expected = ("0.adapter", "0.late"), 0, pytest.approx(0.5, abs=0.1)
     assert in_rounds(lab, script) == [expected] * 2

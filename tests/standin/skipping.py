@@ -17,7 +17,7 @@ def count_newcomer_as_slower():
 
 def steps(node, count):
     """Yield the steps that this worker trains. The workers meet before `SKIPPED`, and in each step afterwards."""
-    mesh, _, collectives, _ = node.engine._peers
+    mesh, _, collectives, _ = node.engine._parts.peers
     trained = []
     while (step := node.progress) < count:
         if step == SKIPPED.start - 1 or step >= SKIPPED.stop:

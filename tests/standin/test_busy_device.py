@@ -75,7 +75,7 @@ class Waits(Callback):
             self.counts.append((standin.waits(), trainer.strategy.totals.swaps))
 
     def on_train_epoch_end(self, trainer, module):
-        gossiper = trainer.strategy.engine._gossiper
+        gossiper = trainer.strategy.engine._parts.gossiper
         gossiper.wait()
         self.of_gossip = [gossiper._thread.submit(standin.waits).result()]
 
@@ -204,8 +204,8 @@ def train_on_one_thread(settings):
             optimizer.step()
             time.sleep(0.01)
             node.step()
-        node.engine._gossiper.wait()
-        others.append(node.engine._gossiper._thread.submit(standin.kernels).result())
+        node.engine._parts.gossiper.wait()
+        others.append(node.engine._parts.gossiper._thread.submit(standin.kernels).result())
     return others, node.engine.measurements.totals.swaps
 
 
@@ -297,7 +297,7 @@ def swap_whole_snapshots(total_bytes=standin.TOTAL_BYTES):
         standin.take_peak_bytes()
         for _ in range(3):
             node.step()
-        node.engine._gossiper.wait()
+        node.engine._parts.gossiper.wait()
         return standin.take_peak_bytes() / layer.weight.nbytes
 
 

@@ -91,7 +91,7 @@ def from_hydra_for_a_node(options):
     model.queue = model.cache = None
     optimizers = [torch.optim.SGD([parameter], 0.1) for parameter in model.parameters()]
     with instantiate({"_target_": "lightning_decgan.Node", "_partial_": True, **options})(model, optimizers) as node:
-        return node.engine._settings
+        return node.engine._parts.settings
 
 
 def from_lightning_cli(options):
