@@ -59,7 +59,7 @@ def make_trainer(strategy: Any, devices: int = 4, **arguments: Any) -> Trainer:
         ({"max_delay": -1}, "max_delay must be an integer >= 0, found -1"),
         ({"max_delay": 2, "overlap": False}, "max_delay must be 0 with overlap=False, found 2"),
         ({"overlap": "yes"}, "overlap must be one of True, False, found 'yes'"),
-        ({"buffers": "x"}, "buffers must be one of broadcast, local, average, found 'x'"),
+        ({"buffers": "x"}, "buffers must be one of broadcast, local, own, average, found 'x'"),
         ({"evaluate": None}, "evaluate must be one of consensus, local, fast, found None"),
         ({"on_failure": "stop"}, "on_failure must be one of continue, raise, found 'stop'"),
         ({"start_method": "thread"}, "start_method must be one of popen, spawn, fork, forkserver, found"),

@@ -162,7 +162,7 @@ class Logs:
         """Write the rows that have waited for other workers' values. After the last call, no value waits."""
         if self._step_values is not None:
             self._step_values.write_complete(is_last_call)
-        if is_last_call:
+        if is_last_call and self._run.module is not None:  # a call that the launcher refuses has no module
             self._step_values = None
             has_ended_well = self._run.stage is Stage.TRAINING and not self._run.trainer.interrupted
             logged_values.make_plain(self._run.trainer, reduces=has_ended_well)
