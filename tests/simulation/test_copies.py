@@ -294,7 +294,7 @@ def test_a_checkpoint_reaches_a_machine_that_lacks_it_in_spite_of_a_break(lab):
     (lab.folder / "0.ckpt").write_bytes(content)
 
     def load():
-        node = Node(torch.nn.Linear(1, 1), [])
+        node = Node(torch.nn.Linear(1, 1), [], data="shared")  # else the file would be read and filtered
         with sending.local_copy(f"{node.rank}.ckpt", as_run(node)) as file:
             return Path(file).read_bytes()
 

@@ -37,7 +37,7 @@ class Status(TypedDict, total=False):
     #: Whether other machines see this worker under another address than its own.
     is_behind_router: bool
 
-    # ---- what the worker trains: engine/core.py, gossip/workers/sites.py, strategy/loop/loaders.py ----
+    # ---- what the worker trains: engine/parts.py, gossip/workers/sites.py, strategy/loop/loaders.py ----
     #: A hash of the model's description and the settings.
     work: str
     #: The fields of `gossip.workers.sites.Data`, which describe the worker's training data.
