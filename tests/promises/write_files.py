@@ -120,9 +120,9 @@ def _write_checkpoint(name: str) -> list[dict]:
 
 def _write_run() -> dict:
     from hydra.utils import instantiate
-    from lightning_decgan.runs.trained import load_trained
 
     from lightning_decgan.cli.main import COMMANDS, main
+    from lightning_decgan.gan_trainer.runs.trained import load_trained
 
     write_images(Path("images"))
     for folder, steps in (("run", 4), ("uninterrupted", 8)):

@@ -91,7 +91,11 @@ def write_folders(root: Path) -> None:
 def facts_of(checkpoint: Path) -> dict:
     """The number of each image's class in a checkpoint's data, and images of its generator."""
     from hydra.utils import instantiate
-    from lightning_decgan.runs.trained import load_trained
+
+    try:
+        from lightning_decgan.gan_trainer.runs.trained import load_trained
+    except ModuleNotFoundError:  # the releases that write these files had it elsewhere
+        from lightning_decgan.runs.trained import load_trained
 
     trained = load_trained(checkpoint)
     data = instantiate(trained.config["data"])
