@@ -309,9 +309,12 @@ class Listener(Callback):
             self.slots.update(gan.real_labels(batch).tolist())
         self.secrets["a picture"] = batch[0][0].flatten()[:16]
 
-    def on_validation_batch_end(self, trainer, *_):
-        if (scores := find_callback(trainer, FidelityCallback)) and scores.fidelity.real_features:
-            self.secrets["features"] = scores.fidelity.real_features[0][0]
+    def on_train_start(self, trainer, gan):
+        def note(network, images, features):  # the first that it gets are real images
+            self.secrets.setdefault("features", features[0])
+
+        if scores := find_callback(trainer, FidelityCallback):
+            scores.fidelity.network.register_forward_hook(note)
 
     def on_fit_end(self, trainer, gan):
         data = trainer.datamodule
@@ -393,7 +396,7 @@ def test_without_labels_each_site_has_groups_of_its_own(tmp_path, other, groups)
     assert [site.groups for site in load_trained(run).model.class_table.sites] == groups
     if len(groups) == 1:
         assert anna["classes"] == ben["classes"]
-        assert "groups" in anna["leaks"], "machines with the same pictures share them"
+        assert ("groups" in anna["secrets"], anna["leaks"]) == (True, []), "each machine finds them itself"
     else:
         assert anna["leaks"] == ben["leaks"] == []
         assert (len(anna["classes"]), len({*anna["classes"], *ben["classes"]})) == (2, 5)
