@@ -180,7 +180,11 @@ class _AllReduce:
 
         if self._ahead[0] != (piece, workers):
             if self._has_one_phase(piece, len(workers)):
-                shares = dict.fromkeys(workers, encoded(piece))
+                share = encoded(piece)
+                # In a single phase this worker may finish, and change its numbers, before its message has left.
+                if len(workers) > 1:
+                    share = Share(body=share.body.clone())
+                shares = dict.fromkeys(workers, share)
             else:
                 shares = dict(zip(workers, map(encoded, self._shards(piece, len(workers))), strict=True))
             self._ahead = (piece, workers), shares
