@@ -433,7 +433,8 @@ class Optimizers:
         scale, slow_scale = self.scale.risen(optimizer, full_scale), 1.0
         if self.slow_momentum.has(group):  # it takes effect slowly in any case, and cannot shorten a step
             scale, slow_scale = min(full_scale, 1.0), max(full_scale, 1.0)
-            update.adjustments.append(partial(self.slow_momentum.begin_step, group, users_rate, slow_scale))
+            begin = partial(self.slow_momentum.begin_step, optimizer, group, users_rate, slow_scale)
+            update.adjustments.append(begin)
         missing_factor = self._missing_factor(update, group, scale)
         if rate is not None and missing_factor != 1.0:
             if profile.starts_proportional and scale > 1:
