@@ -6,7 +6,6 @@ DDP runs in real processes, and `decgan run` in the simulation: with equal worke
 joins late.
 """
 
-import json
 import logging
 import os
 import random
@@ -26,6 +25,7 @@ from lightning_decgan import DecentralizedGossipStrategy
 from tests.distributed import workers as real
 from tests.distributed.models import make_trainer
 from tests.programs.traits import LOADERS, RATE, SCHEDULES, TRAITS
+from tests.simulation.commands import variables
 from tests.simulation.runners import simulate
 
 STEP_SECONDS = 0.05
@@ -107,14 +107,20 @@ def under_ddp(seeds):
     return {seed: [its[seed] for its in found] for seed in seeds}
 
 
-def _under_decgan_run(lab, seed, slow, is_late):
+def _under_decgan_run(lab, seed, slow, is_late, data=None):
+    """Return each worker's result and log, or None if the late worker is refused and told which flags would help."""
     for rank in range(2):
         script = partial(program, seed, DecentralizedGossipStrategy, STEP_SECONDS * (3 if rank == slow else 1))
-        options = json.dumps({"min_workers": 2})
-        together = {"RANK": str(rank), "GROUP_RANK": str(rank), "WORLD_SIZE": "2", "DECGAN_OPTIONS": options}
-        lab.run(script, join=lab.workers[0].machine if rank else None, variables={} if is_late else together)
+        together = {"RANK": str(rank), "GROUP_RANK": str(rank), "WORLD_SIZE": "2"} | variables(min_workers=2)
+        late = variables(data=data) if data else {}
+        lab.run(script, join=lab.workers[0].machine if rank else None, variables=late if is_late else together)
         lab.wait(0.5)
     lab.finish()
+    first, second = lab.workers
+    if is_late and data is None and second.said("--data shared on all machines sends all"):
+        assert first.has_succeeded
+        assert second.error.code == 2
+        return None
     assert all(worker.has_succeeded for worker in lab.workers)
     return [(worker.result, "\n".join(worker.log)) for worker in lab.workers]
 
@@ -131,6 +137,9 @@ def check(seed, expected):
     counts = Counter(["equal workers see what DDP's do"])
     for name, arguments in {"slow worker": (seed % 2, False), "joiner": (None, True)}.items():
         workers = simulate(_under_decgan_run, seed, *arguments)
+        if workers is None:
+            counts[f"{name}: needs --data shared"] += 1
+            workers = simulate(_under_decgan_run, seed, *arguments, "shared")
         (_, first_rates, _), _ = workers[0]
         messages = []
         for (_, rates, wrong), log in workers:

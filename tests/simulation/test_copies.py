@@ -315,7 +315,7 @@ def test_a_checkpoint_that_its_machine_cannot_read_is_a_warning_and_leaves_nobod
         raise OSError(errno.EIO, "Input/output error")
 
     def fetch():
-        node = Node(torch.nn.Linear(1, 1), [])
+        node = Node(torch.nn.Linear(1, 1), [], data="shared")
         return sending.ensure_local(f"{node.rank}.ckpt", as_run(node), math.inf)
 
     (lab.folder / "0.ckpt").write_bytes(b"weights")

@@ -5,10 +5,12 @@ import os
 import shutil
 import sys
 import time
+from collections import Counter
 from functools import partial
 from pathlib import Path
 from types import ModuleType
 
+import numpy as np
 import pytest
 import torch
 from lightning.pytorch import LightningModule
@@ -156,6 +158,41 @@ def test_a_machine_that_would_lack_a_changed_attribute_is_refused_with_the_flag_
 def test_with_either_flag_of_that_refusal_the_machine_joins(lab, script, flag, kept):
     workers = join_late(lab, script, **{flag: ["kept"]})
     assert results_of(lab, workers) == [(7, TRAINED), (kept, TRAINED)]
+
+
+class CountsByKey(KeepsFirstBatch):
+    """Counts its steps in a dictionary that begins empty."""
+
+    def __init__(self, key):
+        super().__init__()
+        self.kept, self.key, self.counts = torch.zeros(1), key, Counter()
+
+    def note(self, batch):
+        self.counts[self.key] += 1
+
+
+@pytest.mark.parametrize("key", [0, "steps"])
+@simulated
+def test_a_machine_is_refused_if_it_would_begin_the_counts_in_a_dictionary_afresh(lab, key):
+    first, late = join_late(lab, partial(fit, partial(CountsByKey, key)))
+    assert results_of(lab, [first]) == [(0, TRAINED)]
+    assert late.error.code == 2
+    assert late.said("--shared-attribute counts")
+
+
+class CountsWithNumpy(KeepsFirstBatch):
+    def __init__(self):
+        super().__init__()
+        self.count = np.int64(0)
+
+    def note(self, batch):
+        self.count += 1
+        self.kept = torch.tensor(self.count)
+
+
+@simulated
+def test_a_number_of_numpy_is_sent_like_any_single_number(lab):
+    assert results_of(lab, join_late(lab, partial(fit, CountsWithNumpy))) == [(STEPS, TRAINED)] * 2
 
 
 COUNTING_SCRIPT = """

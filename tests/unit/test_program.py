@@ -94,7 +94,7 @@ def test_a_shared_attribute_is_sent_whatever_its_size_and_site():
 
 @pytest.mark.parametrize("code", ["self.turns[0] = 5", "self.weights['kl'] = 1.0"])
 def test_a_join_from_another_site_is_refused_if_state_that_stays_there_has_changed(code):
-    with pytest.raises(StateLacking, match=r"may hold samples.*--data shared"):
+    with pytest.raises(StateLacking, match=r"(turns may hold samples|weights holds numbers under keys).*--data shared"):
         joined(code, is_private=True)
 
 

@@ -139,6 +139,8 @@ class Attributes:
     def may_cross(self, path: str, value: Any) -> bool:
         """Whether an attribute with this value may be sent to other workers, or be taken from them."""
         owner, _, key = path.partition(".")
+        if isinstance(value, np.number | np.bool_):  # its snapshot is a plain tensor
+            value = value.item()
         if _is_of_group(path):
             is_setting = any(key in getattr(optimizer, "defaults", ()) for optimizer in self._trainer.optimizers)
             return is_setting or is_single_number(value) or not self.sharing.is_private()

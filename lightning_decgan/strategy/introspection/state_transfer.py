@@ -1,7 +1,8 @@
 """Gives a joining worker the attributes that the training has changed, or refuses a join that would lack one.
 
 What cannot be sent is not lacking if the worker has it from elsewhere: from the checkpoint, from the hooks that it has
-missed, or, if it was empty when the training began, from its own first step.
+missed, or, if it was empty when the training began, from its own first step. But one step cannot rebuild the numbers
+in a dictionary, which may count or add up all earlier steps.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
+from numbers import Number
 from typing import Any
 
 from torch import Tensor
@@ -34,6 +36,8 @@ COPY_BYTES, JOIN_STATE_BYTES = 32_000_000, 2_000_000
 _MOST_NAMES = 6  # in one message
 _TOO_LARGE = f"has more than {COPY_BYTES // 10**6} MB, or holds objects"
 _PRIVATE, _OF_THE_DATA = "may hold samples", "belongs to the data"
+_COUNTS = "holds numbers under keys that may come from samples"
+_NOT_REBUILT = _TOO_LARGE, _COUNTS  # a worker's first step does not make up for these
 
 
 class StateLacking(Exception):
@@ -89,7 +93,7 @@ class StateTransfer:
             if kind := _kind(attribute):
                 kinds |= {path: kind} if path in wanted and attributes.may_cross(path, None) else {}
             elif not attributes.may_cross(path, value):
-                unsent[path] = _OF_THE_DATA if path.startswith(DATA_PATHS) else _PRIVATE
+                unsent[path] = _why_it_stays(path, attribute)
             else:
                 try:
                     values[path] = (unlimited if declared or is_single_number(value) else limited).take(value)
@@ -99,7 +103,11 @@ class StateTransfer:
         for path in [*unsent]:
             self._leave_out_with(path, now, values, unsent)
         self._sent.update(values)
-        public = {attributes.public_path(now[path].whole): why for path, why in unsent.items()}
+        public: dict[str, str] = {}
+        for path, why in unsent.items():
+            whole = attributes.public_path(now[path].whole)
+            if public.get(whole) not in _NOT_REBUILT:
+                public[whole] = why
         changed = self._globals.changed().items()
         variables = {name: digest for name, digest in changed if attributes.declared(name) is not Declared.OWN}
         return {"values": values, "kinds": kinds, "unsent": public, "globals": variables}
@@ -146,7 +154,8 @@ class StateTransfer:
     def _may_come_later(self, path: str, why: str) -> bool:
         """Whether this worker's first step may build an attribute, from its own data."""
         parts = [each for each, attribute in self._at_start.items() if attribute.whole == path]
-        return why == _OF_THE_DATA or (why != _TOO_LARGE and (not parts or not self._were_empty.isdisjoint(parts)))
+        began_empty = not parts or not self._were_empty.isdisjoint(parts)
+        return why == _OF_THE_DATA or (began_empty and why not in _NOT_REBUILT)
 
     def check_after_first_step(self) -> None:
         """Raise `StateLacking` if this worker has joined, and its first step has not built what could not be sent."""
@@ -171,11 +180,12 @@ class StateTransfer:
         if lacking := [path for path in unsent if path not in changed]:
             reasons = "; ".join(f"{_name(path)} {unsent[path]}" for path in lacking[:_MOST_NAMES])
             first, advice = _name(lacking[0]), " If no data is confidential, --data shared on all machines sends all."
+            is_private = _PRIVATE in reasons or _COUNTS in reasons
             raise StateLacking(
                 f"the training has changed attributes that a joining worker does not get: {reasons}. Start all machines"
                 f" with --shared-attribute {first} to send one, or with --own-attribute {first} if each worker may"
                 f" begin afresh. The script may declare it instead, by the line `shared_attributes = [{first!r}]` in"
-                f" its module's class.{advice * (_PRIVATE in reasons)}"
+                f" its module's class.{advice * is_private}"
             )
 
     def differing(self, kinds: Mapping[str, str]) -> list[str]:
@@ -201,6 +211,17 @@ def _kind(attribute: Attribute) -> str:
         isinstance(attribute.content, type) and not isinstance(value, (Tensor, *CONTAINERS))
     )
     return getattr(value, "__qualname__", type(value).__name__) if is_object else ""
+
+
+def _why_it_stays(path: str, attribute: Attribute) -> str:
+    """Say why an attribute that may not leave this machine is missing."""
+    if path.startswith(DATA_PATHS):
+        return _OF_THE_DATA
+    entries = [attribute.value] if isinstance(attribute.holder, dict) else []
+    if isinstance(attribute.value, dict):
+        entries = [*dict.values(attribute.value)]
+    has_numbers = any(isinstance(each, Number) or (each is not None and is_single_number(each)) for each in entries)
+    return _COUNTS if has_numbers else _PRIVATE
 
 
 def _is_in_checkpoint(attribute: Attribute, may_cross: bool) -> bool:
