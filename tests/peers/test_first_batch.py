@@ -30,7 +30,7 @@ class Newcomer:
     def hear(self, number, furthest, **fields):
         self.beats += 1
         row = Row(
-            number + 1, number, State.ACTIVE, heartbeat=self.beats, run="run", status={"furthest": [1, [*furthest]]}
+            number + 1, number, State.ACTIVE, heartbeat=self.beats, run="run", status={"furthest": [1, [*furthest], 0]}
         )
         with self.mesh.changed:
             self.mesh._hear_table([(replace(row, **fields), 0.0)])
@@ -80,6 +80,17 @@ def test_a_worker_that_was_ahead_on_its_own_goes_by_the_progress_of_the_run(newc
 def test_the_run_ignores_how_far_an_evicted_worker_has_come(newcomer):
     newcomer.hear(1, BatchRecord(7, 80, length=100), state=State.JOINING)
     assert newcomer.clock.furthest.position == (7, 16)
+
+
+def test_a_group_that_joins_again_ignores_late_news_of_how_far_it_had_come(newcomer):
+    mesh, clock, abandoned = newcomer.mesh, newcomer.clock, BatchRecord(7, 80, length=100)
+    mesh.note(group=[mesh.members.own.name, 2])
+    clock.begin_anew(BatchRecord)
+    newcomer.hear(1, abandoned)
+    clock._hear_message(SimpleNamespace(worker=1, head=[1, [abandoned], 0]))
+    assert clock.furthest.position == (7, 16)
+    clock._hear_message(SimpleNamespace(worker=1, head=[1, [BatchRecord(7, 17, length=50)], 1]))
+    assert clock.furthest.position == (7, 17)
 
 
 def test_an_eviction_is_disputed_until_the_evicted_worker_has_given_way(newcomer):

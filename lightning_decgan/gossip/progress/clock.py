@@ -146,6 +146,7 @@ class Clock:
         self._random = random.Random()
         self._witnesses: set[int] = set()  # the names of the workers that were training when this one began to join
         self._own_record: Callable[[], BatchRecord] = BatchRecord
+        self._beginnings = 0  # the calls of `begin_anew`, which the members of a group make together
         self.furthest, self.end = BatchRecord(), BatchRecord(epoch=-1)
         self._on_record = on_record
         mesh.on("batch records", self._hear_message)
@@ -157,9 +158,18 @@ class Clock:
             self._mesh.watchers.remove(self.read_statuses)
 
     def _hear_message(self, message: Message) -> None:
+        session, records, beginnings = message.head
         sender = self._mesh.view.rows.get(message.worker)
-        if sender is None or sender.state is not State.JOINING:  # an evicted worker's progress is not the run's
-            self.hear(*message.head)
+        if sender is None or not self._is_abandoned(sender, beginnings):
+            self.hear(session, records)
+
+    def _is_abandoned(self, sender: Row, beginnings: int) -> bool:
+        """Whether a worker's progress is not the run's, because that worker has been evicted since.
+
+        A member of this worker's group may still look active, as the group's own calls overtake other news of it.
+        """
+        is_in_group = sender.name in (self._mesh.members.own.status.get("group") or ())
+        return sender.state is State.JOINING or (is_in_group and beginnings < self._beginnings)
 
     def read_statuses(self) -> None:
         """Advance `furthest` to the furthest record in the statuses of the active workers."""
@@ -175,23 +185,33 @@ class Clock:
 
     def _furthest_of_others(self) -> list[BatchRecord]:
         """Return the furthest record that each other active worker has published during this `fit` or `Node`."""
-        published = filter(None, (row.status.get("furthest") for row in self._training()))
-        return [BatchRecord._make(fields) for session, fields in published if session == self._session]
+        published = ((row, row.status["furthest"]) for row in self._training() if row.status.get("furthest"))
+        return [
+            BatchRecord._make(fields)
+            for row, (session, fields, beginnings) in published
+            if session == self._session and not self._is_abandoned(row, beginnings)
+        ]
 
     def begin_anew(self, own_record: Callable[[], BatchRecord]) -> None:
         """Replace all records by those in the active workers' statuses, because this worker joins the run again.
 
         While it was cut off, it may have trained further than the run, and in epochs of another length. `own_record`
         returns the progress of the state that this worker holds, which counts if no other worker has published any.
+        All members of a group must call this.
         """
         with self._mesh.changed:
             self._own_record = own_record
+            self._beginnings += 1
+            self._replace_records()
+
+    def _replace_records(self) -> None:
+        with self._mesh.changed:
             self._witnesses = {row.name for row in self._training()}
             self._records, self.furthest, self.end = {}, BatchRecord(), BatchRecord(epoch=-1)
             self._unsent.clear()
             self.read_statuses()
             if not self._furthest_of_others():
-                self.furthest = _frozen(own_record())
+                self.furthest = _frozen(self._own_record())
             self.flush()
 
     def drop_lost_progress(self) -> None:
@@ -201,7 +221,7 @@ class Clock:
         """
         with self._mesh.changed:
             if self._witnesses.isdisjoint(row.name for row in self._training()):
-                self.begin_anew(self._own_record)
+                self._replace_records()
 
     def hear(self, session: int, records: Iterable[Sequence[Any]]) -> None:
         """Store records and advance `furthest` and `end`; records of another session are ignored."""
@@ -238,11 +258,11 @@ class Clock:
         """Send the unsent records after a position, and put the furthest record into this worker's status."""
         with self._mesh.changed:
             if records := [record for record in self._unsent if record.position > after]:
-                self._mesh.send_all("batch records", [self._session, records])
+                self._mesh.send_all("batch records", [self._session, records, self._beginnings])
                 self._last_sent_time = time.perf_counter()
             self._unsent.clear()
             self._is_flush_scheduled = False
-            self._mesh.note(furthest=[self._session, self.furthest])
+            self._mesh.note(furthest=[self._session, self.furthest, self._beginnings])
 
     def ahead(self, step_seconds: float) -> int:
         """Return a batch number so far ahead that a message sent now reaches all workers before any begins that batch.

@@ -80,7 +80,7 @@ class Status(TypedDict, total=False):
     figures: Sequence[Any]
 
     # ---- its progress: gossip/progress/, gossip/joining/entry.py, engine/epoch_ends.py, strategy/loop/ ----
-    #: The session, and the furthest batch record (`BatchRecord`) that the worker knows of.
+    #: The session, the furthest batch record (`BatchRecord`) that the worker knows of, and how often it has joined.
     furthest: Sequence[Any]
     #: The session, the epoch and the number of its last batch, and its learning rates after that batch.
     rates: Sequence[Any]
