@@ -53,7 +53,8 @@ def build_topology(
     kind = _by_name(spec) if isinstance(spec, str) else spec
     given = {}
     if isinstance(kind, partial) and not kind.args:  # this is how Hydra gives a class that is named by its _target_
-        kind, given = kind.func, kind.keywords
+        given = kind.keywords
+        kind = kind.func
     topology: object
     if isinstance(kind, type) and issubclass(kind, Topology):
         taken = inspect.signature(kind).parameters  # a subclass may have settled what its base takes
