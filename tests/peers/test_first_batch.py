@@ -87,9 +87,9 @@ def test_a_group_that_joins_again_ignores_late_news_of_how_far_it_had_come(newco
     mesh.note(group=[mesh.members.own.name, 2])
     clock.begin_anew(BatchRecord)
     newcomer.hear(1, abandoned)
-    clock._hear_message(SimpleNamespace(worker=1, head=[1, [abandoned], 0]))
+    clock._hear_message(SimpleNamespace(worker=1, head=[1, [abandoned], 1]))
     assert clock.furthest.position == (7, 16)
-    clock._hear_message(SimpleNamespace(worker=1, head=[1, [BatchRecord(7, 17, length=50)], 1]))
+    clock._hear_message(SimpleNamespace(worker=1, head=[1, [BatchRecord(7, 17, length=50)], 2]))
     assert clock.furthest.position == (7, 17)
 
 

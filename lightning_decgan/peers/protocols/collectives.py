@@ -155,14 +155,15 @@ class Collectives:
             outlive_losses: whether to continue without a lost worker, also after the training.
             only_root_waits: whether `reduce_to` lets the other workers go on, also after the training.
         """
-        self.before, self.after = before, after
+        self.before: Callable[[], int] = before
+        self.after: Callable[[int], object] = after
         self.outlive_losses, self.only_root_waits = outlive_losses, only_root_waits
 
     def forget_gossip(self) -> None:
         """Reset the callbacks of `follow_gossip`, and `explain_loss`."""
         self.explain_loss: Callable[[], None] = lambda: None
-        self.before: Callable[[], int] = lambda: 0
-        self.after: Callable[[int], object] = lambda round_number: None
+        self.before = lambda: 0
+        self.after = lambda round_number: None
 
     def only_among(self, leaders: Sequence[int]) -> AbstractContextManager[None]:
         """Return a context within which this thread's calls that name no group include only these workers."""
