@@ -106,7 +106,6 @@ _GlobalStateSnapshot = pl.strategies.launchers.multiprocessing._GlobalStateSnaps
 _MultiProcessingLauncher = pl.strategies.launchers.multiprocessing._MultiProcessingLauncher
 _SubprocessScriptLauncher = pl.strategies.launchers.subprocess_script._SubprocessScriptLauncher
 TrainerFn = pl.trainer.states.TrainerFn
-extract_batch_size = pl.utilities.data.extract_batch_size
 SIGTERMException = pl.utilities.exceptions.SIGTERMException
 _TunerExitException = pl.utilities.exceptions._TunerExitException
 rank_zero_info = pl.utilities.rank_zero.rank_zero_info

@@ -7,15 +7,19 @@ has the same samples as before, and reads past what it has trained on itself.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import fields, is_dataclass
+from itertools import islice
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.utils.checksum import checksum
 
 _COMPARED_LEAVES = 4  # how many tensors or texts of a batch are compared
+_DEPTH, _SEARCHED_PARTS = 4, 16  # how far into a batch, and into each of its containers, a tensor is looked for
 
 
 class StreamPosition:
@@ -69,6 +73,30 @@ class StreamPosition:
 def digest_batch(batch: Any) -> str:
     """Return a text that differs between batches with other samples."""
     leaves = tree_leaves(dict(batch) if isinstance(batch, Mapping) else batch)
-    tensors = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor) and not leaf.is_sparse]
     texts = [str(hash(leaf)) for leaf in leaves if isinstance(leaf, str | int | float)]
-    return "".join(map(checksum, tensors[:_COMPARED_LEAVES])) or "".join(texts[:_COMPARED_LEAVES])
+    return digest_tensors(leaves) or "".join(texts[:_COMPARED_LEAVES])
+
+
+def digest_tensors(batch: Any) -> str:
+    """Return the checksums of a batch's first dense tensors, which are the same in every process."""
+    tensors = (leaf for leaf in tree_leaves(batch) if isinstance(leaf, torch.Tensor))
+    dense = [each for each in tensors if each.layout == torch.strided and not (each.is_nested or each.is_quantized)]
+    return "".join(map(checksum, dense[:_COMPARED_LEAVES]))
+
+
+def count_samples(batch: Any) -> int:
+    """Return the length of a batch's first tensor or array, or 1 if there is none. This consumes no iterator."""
+    return next(_lengths(batch, _DEPTH), 1)
+
+
+def _lengths(value: Any, depth: int) -> Iterator[int]:
+    if isinstance(value, torch.Tensor):
+        yield value.size(0) if value.ndim else 1
+    elif isinstance(value, np.ndarray):
+        yield len(value) if value.ndim else 1
+    elif depth:
+        if is_dataclass(value):
+            value = [getattr(value, field.name, None) for field in fields(value)]
+        named = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
+        for part in islice(value if isinstance(value, list | tuple) else named.values(), _SEARCHED_PARTS):
+            yield from _lengths(part, depth - 1)

@@ -9,7 +9,6 @@ epoch. A worker that must train after its data has ended reuses samples.
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -18,7 +17,6 @@ import torch
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import IterableDataset
 
-from lightning_decgan.compat.lightning_api import MisconfigurationException, extract_batch_size
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.seeding.generators import drawing_from
 from lightning_decgan.launch.activity import Activity
@@ -27,12 +25,10 @@ from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import sharding
 from lightning_decgan.strategy.data.samplers import batch_size_of, give_share, sampler_of
 from lightning_decgan.strategy.data.sharding import Share
-from lightning_decgan.strategy.data.stream_position import StreamPosition
+from lightning_decgan.strategy.data.stream_position import StreamPosition, count_samples, digest_tensors
 from lightning_decgan.strategy.fit_state import Run
-from lightning_decgan.utils.checksum import checksum
 
 _COMPARED_BATCHES = 64  # for this many batches, a worker checks whether another began with the same batch
-_COMPARED_TENSORS = 4  # how many tensors of a batch are compared
 GOLDEN = 0.618
 """The golden ratio's fractional part. Any number of its multiples, modulo 1, spread evenly between 0 and 1."""
 
@@ -148,7 +144,7 @@ class Loaders:
         def draw() -> tuple[Any, int] | None:
             self._run.check_signal()
             batch, *_ = next(fetcher, None) or [None]
-            return None if batch is None else (batch, self.batch_size or _count_samples(batch))
+            return None if batch is None else (batch, self.batch_size or count_samples(batch))
 
         self._say(
             "the workers have changed, so the loader is made anew, and reads past the samples that were trained on. If"
@@ -185,7 +181,7 @@ class Loaders:
         self._taken += 1
         if isinstance(fetched, tuple):  # otherwise the user's code fetches the batches itself
             batch, *_ = fetched
-            self.samples = self.batch_size or _count_samples(batch)
+            self.samples = self.batch_size or count_samples(batch)
             self._compare_first_batches(batch)
             if self._keeps_position:
                 self._position.count(batch, int(self.samples), self._workers_of_site)
@@ -258,8 +254,7 @@ class Loaders:
         if self._run.sites.is_private:
             return
         if self._fetched == 1:
-            tensors = [leaf for leaf in tree_leaves(batch) if isinstance(leaf, torch.Tensor) and not leaf.is_sparse]
-            directory.publish(first_batch="".join(map(checksum, tensors[:_COMPARED_TENSORS])))
+            directory.publish(first_batch=digest_tensors(batch))
         statuses = directory.statuses(self._world.workers)
         digests = {worker: status.get("first_batch") for worker, status in statuses.items()}
         own_digest = digests.pop(self._run.worker, None)
@@ -273,9 +268,3 @@ class Loaders:
         """Log `text` as an event, unless it has been logged before."""
         if all(event.detail != text for event in self._engine.events.events):
             self._engine.events.add("data", self._engine.steps, None, text)
-
-
-def _count_samples(batch: Any) -> int:
-    with warnings.catch_warnings(action="ignore"), suppress(MisconfigurationException):
-        return extract_batch_size(batch)
-    return 1
