@@ -98,6 +98,12 @@ def test_a_join_from_another_site_is_refused_if_state_that_stays_there_has_chang
         joined(code, is_private=True)
 
 
+def test_another_site_gets_a_number_that_the_training_has_added():
+    trainer, transfer = joined("self.best_so_far = 0.5", is_private=True)
+    transfer.check_after_first_step()
+    assert trainer.lightning_module.best_so_far == 0.5
+
+
 def test_another_site_collects_its_own_samples_in_its_first_step_or_is_refused():
     code = "self.pool.add(torch.ones(2)); self.calls = 3"
     trainer, transfer = joined(code, is_private=True)

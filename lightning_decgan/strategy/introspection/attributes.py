@@ -139,8 +139,7 @@ class Attributes:
     def may_cross(self, path: str, value: Any) -> bool:
         """Whether an attribute with this value may be sent to other workers, or be taken from them."""
         owner, _, key = path.partition(".")
-        if isinstance(value, np.number | np.bool_):  # its snapshot is a plain tensor
-            value = value.item()
+        value = _without_numpy(value)
         if _is_of_group(path):
             is_setting = any(key in getattr(optimizer, "defaults", ()) for optimizer in self._trainer.optimizers)
             return is_setting or is_single_number(value) or not self.sharing.is_private()
@@ -162,12 +161,18 @@ class Attributes:
             try:
                 attribute = reading.get(path) or Attribute(*self._places[parent], key, path)
                 value = snapshots.restore(snapshot, attribute.value, self._trainer.lightning_module.device)
-                if not self.may_cross(path, value):
+                if not (self.may_cross(path, value) or self._is_new_number(path, attribute, value)):
                     raise snapshots.NotCopied
                 attribute.entries[key] = snapshots.overwrite(attribute.value, value, attribute.is_buffer)
             except (KeyError, snapshots.NotCopied):
                 failed.append(path)
         return failed
+
+    def _is_new_number(self, path: str, attribute: Attribute, value: Any) -> bool:
+        """Whether the training has added a number to an object. Until it is set, its name looks like a key of data."""
+        is_new = not isinstance(attribute.holder, dict) and attribute.key not in attribute.entries
+        is_free = self.declared(path) is None and not path.startswith("trainer.")
+        return is_new and is_free and is_single_number(_without_numpy(value))
 
 
 class _Reader:
@@ -298,6 +303,11 @@ def _kept_by_libraries(cls: type) -> frozenset[str]:
     internal = vars(LightningModule()).keys() - {"training", "_automatic_optimization"}
     declared = (vars(base).get("own_attributes", ()) for base in cls.__mro__ if is_library(base.__module__))
     return frozenset(internal).union(_OF_WEIGHT_AVERAGING, ["_hparams_initial", "_gossip_patches"], *declared)
+
+
+def _without_numpy(value: Any) -> Any:
+    """Return a number of NumPy as one of Python, and anything else as it is. The snapshots of both are plain."""
+    return value.item() if isinstance(value, np.number | np.bool_) else value
 
 
 def _is_of_group(path: str) -> bool:
