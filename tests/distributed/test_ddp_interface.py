@@ -11,6 +11,7 @@ import torch.distributed as dist
 from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning.pytorch.strategies import DDPStrategy
 
+from lightning_decgan.gossip.optimizers.lr_scale import DEFAULT_KEY, GROUP_KEY
 from tests.distributed.models import make_trainer
 from tests.distributed.workers import run_workers
 
@@ -37,6 +38,13 @@ DIFFERENT = {"process_group_backend", "reduce None"}  # with gloo the second is 
 def base_in_lightning(thing):
     names = (cls.__name__ for cls in type(thing).__mro__ if cls.__module__.startswith("lightning."))
     return next(names).replace("_SubprocessScript", "_")
+
+
+def without_factor(state):
+    """Return an optimizer's state without the two keys that tell a resumed run which factor it has had."""
+    ours = GROUP_KEY, DEFAULT_KEY
+    groups = [{key: value for key, value in group.items() if key not in ours} for group in state["param_groups"]]
+    return state | {"param_groups": groups}
 
 
 def reduce(strategy, own, operation):
@@ -115,7 +123,7 @@ def questions(module, folder):
         "process_dataloader": lambda: strategy.process_dataloader([1]),
         "optimizers": lambda: [type(each).__name__ for each in strategy.optimizers],
         "lr_scheduler_configs": lambda: [each.interval for each in strategy.lr_scheduler_configs],
-        "optimizer_state": lambda: strategy.optimizer_state(strategy.optimizers[0]),
+        "optimizer_state": lambda: without_factor(strategy.optimizer_state(strategy.optimizers[0])),
         "lightning_module_state_dict": lambda: [*strategy.lightning_module_state_dict()],
         "save_checkpoint load_checkpoint remove_checkpoint": lambda: save_and_remove(strategy, f"{folder}/plain.ckpt"),
     }

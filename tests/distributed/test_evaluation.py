@@ -185,8 +185,8 @@ def three() -> Outcomes:
 
 
 def test_workers_meet_for_a_value_of_a_step_only_if_it_is_monitored(three: Outcomes) -> None:
-    for rank, worker in enumerate(three["steps"]):
-        assert worker == {"rank": 1.0, "rank_step": rank, "rank_epoch": 1.0, "judged": 1.0, "meetings": 4}
+    for worker in three["steps"]:
+        assert worker == {"rank": 1.0, "rank_step": 1.0, "rank_epoch": 1.0, "judged": 1.0, "meetings": 4}
 
 
 def test_validations_leave_the_training_as_it_is(three: Outcomes) -> None:

@@ -319,8 +319,10 @@ def test_sync_batchnorm_is_batchnorm_on_the_whole_batch_of_a_machine(lab, sizes,
 def test_sync_batchnorm_is_refused_with_fewer_than_16_samples_on_one_of_several_machines(lab):
     workers = lab.torchrun(lambda: normalize((8, 7), 2), [each for _ in range(2) for each in [lab.network.add()] * 2])
     lab.finish(120)
-    for worker in workers:
+    for worker in workers[:2]:
         assert "at least 16 samples in the batches of a machine, found 15" in str(worker.error)
+    for worker in workers[2:]:  # this machine begins later, and the text of an error does not leave the other
+        assert "ValueError (the details stay at its site" in str(worker.error)
 
 
 def register(network):
