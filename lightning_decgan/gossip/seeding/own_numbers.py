@@ -11,10 +11,11 @@ from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any
 
+import torch
 from torch.utils.data import DataLoader, SequentialSampler
 
 from lightning_decgan.compat.patches import patch
-from lightning_decgan.gossip.seeding.generators import get_random_state, go_on_from
+from lightning_decgan.gossip.seeding.generators import drawing_from, get_random_state, go_on_from
 from lightning_decgan.gossip.seeding.seeds import draw_own_random_numbers
 
 _waiting: OwnNumbers | None = None  # the object of this process whose training has yet to begin
@@ -37,6 +38,16 @@ class OwnNumbers:
             _waiting, self._of_script = None, get_random_state()
             draw_own_random_numbers(*self._place())
 
+    def iterate(self, loader: DataLoader, original: Callable[[DataLoader], Any]) -> Any:
+        """Begin a loader's iteration before the training has begun. If the loader may shuffle, that begins it."""
+        order = loader.sampler if loader.batch_sampler is None else getattr(loader.batch_sampler, "sampler", None)
+        if not isinstance(order, SequentialSampler):
+            self.begin()
+        elif loader.num_workers:  # its processes are seeded now, and may make random samples for the whole training
+            with drawing_from([int(torch.randint(2**62, (), device="cpu")), *self._place()]):
+                return original(loader)
+        return original(loader)
+
     def follow_resume(self) -> None:
         """Keep a run that has just loaded its step count from repeating the numbers of its first steps."""
         if self._of_script is not None:
@@ -56,8 +67,6 @@ def _watch_loaders() -> None:
 
     @wraps(original)
     def iterate(loader: DataLoader) -> Any:
-        if _waiting is not None and not isinstance(loader.sampler, SequentialSampler):
-            _waiting.begin()
-        return original(loader)
+        return original(loader) if _waiting is None else _waiting.iterate(loader, original)
 
     patch(DataLoader, __iter__=iterate)
