@@ -43,7 +43,11 @@ class Ends:
     """
 
     def __init__(
-        self, topic: Literal["fetched", "begun"], connection: Connection, clock: Clock, sends_records: bool = False
+        self,
+        topic: Literal["fetched", "begun", "shrunk"],
+        connection: Connection,
+        clock: Clock,
+        sends_records: bool = False,
     ) -> None:
         self._sends_records = sends_records
         self._topic, self._mesh, self._clock = topic, connection._mesh, clock

@@ -108,3 +108,22 @@ class LeavesFirstBatch(Shards):
 def test_the_first_worker_may_leave_the_first_batch_of_an_epoch_to_the_others(lab):
     steps, _, samples = fit(lab, partial(LeavesFirstBatch, list, (3, 3)))
     assert (steps, [*map(len, samples)]) == (6, [4, 6])
+
+
+class Shrinks(Shards):
+    """Has six samples in the first epoch, and then as many as `sizes` says."""
+
+    def train_dataloader(self):
+        self.samples = [*torch.arange(6.0)]
+        return DataLoader(self.samples)
+
+    def on_train_epoch_end(self):
+        del self.samples[self.sizes[self.global_rank] :]
+
+
+@pytest.mark.parametrize("sizes", [(3, 3), (2, 4), (5, 6)])
+@simulated
+def test_an_epoch_ends_with_the_longest_loader_also_if_the_loaders_have_become_shorter(lab, sizes):
+    steps, _, samples = fit(lab, partial(Shrinks, list, sizes))
+    assert steps == 6 + max(sizes)
+    assert [its[6:] for its in samples] == [[index % size for index in range(max(sizes))] for size in sizes]

@@ -92,6 +92,8 @@ class Status(TypedDict, total=False):
     fetched: Sequence[Any]
     #: As `fetched`, but for the last batch that it has begun, where `on_train_batch_start` may end the epoch.
     begun: Sequence[Any]
+    #: As `fetched`, for a loader with a length, and whether it has ended because that length has shrunk.
+    shrunk: Sequence[Any]
     #: The session, and the plan of an epoch whose share it will finish in time (`engine/promises.py`).
     promise: Sequence[int]
 

@@ -48,6 +48,7 @@ class Batches:
         self._trainer = run.trainer
         self._world, self._group = run.world, engine.group
         self._data_ends = Ends("fetched", engine.connection, engine.clock)
+        self._shrunk_ends = Ends("shrunk", engine.connection, engine.clock)
         self._early_ends = Ends("begun", engine.connection, engine.clock, sends_records=True)
         self.has_start_hook = has_hook(self._trainer, "on_train_batch_start")
         self._group_has_start_hook: bool | None = None  # a script may give a callback to one rank alone
@@ -55,8 +56,8 @@ class Batches:
 
     def close(self) -> None:
         """Stop watching the other workers."""
-        self._data_ends.close()
-        self._early_ends.close()
+        for ends in (self._data_ends, self._shrunk_ends, self._early_ends):
+            ends.close()
 
     # ---- the next batch ----
 
@@ -78,7 +79,7 @@ class Batches:
         if fetched is None:
             fetched = loaders.fetch_from_start()
         if math.isfinite(length):
-            return fetched, batch >= length
+            return fetched, batch >= length or self._is_end_of_shrunk_data(batch)
         is_last = self._is_end_of_streams(batch)
         return fetched, self._group.decide("the end of a stream", lambda: is_last)
 
@@ -89,6 +90,14 @@ class Batches:
         has_ended = self._loaders.is_overstated
         self._data_ends.note(self._trainer.current_epoch, batch - 1, is_last=has_ended)
         return has_ended and not self._data_ends.goes_on(batch - 1, self._world.present)
+
+    def _is_end_of_shrunk_data(self, batch: int) -> bool:
+        """Whether all workers' loaders have become shorter since Lightning has counted them, and end with `batch`."""
+        if self._engine.plan.may_miss_batches:  # the plan of the epoch then sets its length
+            return False
+        has_shrunk = self._loaders.has_shrunk
+        self._shrunk_ends.note(self._trainer.current_epoch, batch, is_last=has_shrunk)
+        return has_shrunk and not self._shrunk_ends.goes_on(batch, self._world.present)
 
     def _is_end_of_streams(self, batch: int) -> bool:
         """Whether `batch` ends an epoch of streams: all workers that do not skip have reached the end of theirs."""

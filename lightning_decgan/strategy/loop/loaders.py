@@ -47,6 +47,7 @@ class Loaders:
         are_new: whether the program has made the loaders since the workers last compared their lengths.
         has_ended: whether the data has ended at least once in this epoch.
         is_overstated: whether it has done so before the length that it states.
+        has_shrunk: whether it has done so because it now states less than `length`, as a sampler of buckets may.
     """
 
     def __init__(self, run: Run, engine: Engine) -> None:
@@ -57,7 +58,7 @@ class Loaders:
         self.samples = 1.0
         self.drops_last = self.is_limited = self.has_stream = False
         self.samplers: list[Any] = []
-        self.are_new = self.has_ended = self.is_overstated = False
+        self.are_new = self.has_ended = self.is_overstated = self.has_shrunk = False
         self._is_empty = False  # whether even a new iteration has had no batch in this epoch
         self._has_shares = False
         self._fetcher = None
@@ -121,7 +122,7 @@ class Loaders:
     def begin_epoch(self) -> None:
         """Forget where the data has ended in the last epoch. A resumed epoch may be repeating it already."""
         self.has_ended = self._run.data_order.repeats_after > 0
-        self.is_overstated = self._is_empty = False
+        self.is_overstated = self.has_shrunk = self._is_empty = False
 
     def fetch(self) -> Any:
         """Return what Lightning's fetcher gives for the next batch, or None if the data has ended."""
@@ -174,9 +175,11 @@ class Loaders:
         return self._count(fetched)
 
     def _count(self, fetched: Any) -> Any:
-        self.has_ended |= internals.fetcher(self._trainer).done
+        fetcher = internals.fetcher(self._trainer)
+        self.has_ended |= fetcher.done
         if fetched is None:
             return None
+        self.has_shrunk |= fetcher.done and fetcher.fetched < self.length
         self._fetched += 1
         self._taken += 1
         if isinstance(fetched, tuple):  # otherwise the user's code fetches the batches itself
