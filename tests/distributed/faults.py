@@ -126,6 +126,11 @@ class RandomWalk(LightningModule):
         return DataLoader(TensorDataset(torch.zeros(2 * WORKERS)))
 
 
+def _own_parameters(trainer: Any, module: LightningModule) -> list[float]:
+    """Return a worker's parameters as the others count them: with the increments that wait for its next step."""
+    return (module.x + trainer.strategy.engine._parts.gossiper.pending().get("x", 0)).tolist()
+
+
 class Witness(Callback):
     """Counts batches, and notes this worker's own parameters before and after the last epoch."""
 
@@ -135,14 +140,14 @@ class Witness(Callback):
 
     def on_train_epoch_start(self, trainer: Trainer, module: LightningModule) -> None:
         if trainer.current_epoch == EPOCHS - 1:
-            self.parameters.append(module.x.tolist())
+            self.parameters.append(_own_parameters(trainer, module))
 
     def on_train_batch_end(self, *_: Any) -> None:
         self.batches += 1
 
     def on_train_epoch_end(self, trainer: Trainer, module: LightningModule) -> None:
         if trainer.current_epoch == EPOCHS - 1:
-            self.parameters.append(module.x.tolist())
+            self.parameters.append(_own_parameters(trainer, module))
 
 
 def train(faults: Sequence[Any], settings: dict[str, Any], folder: str) -> Result:
