@@ -34,6 +34,7 @@ nav:
       - torchrun, Fabric and plain loops: loops.md
       - Optimizers and learning rates: optimizers.md
       - Checkpoints and resuming: checkpoints.md
+      - Fine-tuning with LoRA: fine-tuning.md
   - Machines:
       - Connecting, joining and leaving: machines.md
       - Messages in the terminal: messages.md
