@@ -61,6 +61,8 @@ def _may_project(optimizer: Optimizer) -> bool:
     """Whether an optimizer may end its step with a constraint, and keeps what is added to the weights before."""
     if not is_third_party(optimizer) or with_inner(optimizer)[1:]:
         return False
+    if any(each.restores_weights for each in profiles(optimizer)):
+        return False
     if getattr(optimizer, "constrains_weights", False):
         return True
     return not any(each.failure or each.changes_rate or each.loses_increments for each in profiles(optimizer))

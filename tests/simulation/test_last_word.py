@@ -1,7 +1,9 @@
 """What a program does to its weights after an optimizer's step is what its next forward pass sees."""
 
+import copy
 import os
 import time
+from functools import partial
 
 import pytest
 import torch
@@ -243,3 +245,93 @@ def test_trial_steps_that_the_program_takes_back_lose_no_increments(lab, trial_c
 
     for weights in in_rounds(lab, script):
         torch.testing.assert_close(weights, -RATE * (gradient(0, 6) + gradient(1, 6)) / 2, rtol=0, atol=1e-12)
+
+
+class Sharpness(torch.optim.Optimizer):
+    """Calls its closure at other weights, as SAM does, and then steps from those that it has saved."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": RATE})
+
+    def step(self, closure):
+        group = self.param_groups[0]
+        weight = group["params"][0]
+        saved = weight.detach().clone()
+        weight.data += 0.05 * weight.grad
+        closure()
+        weight.data.copy_(saved - group["lr"] * weight.grad)
+
+
+@pytest.mark.parametrize("method", ["extragradient", "sharpness"])
+@simulated
+def test_steps_from_saved_weights_lose_no_increments(lab, method):
+    def script(rank):
+        layers = nn.ModuleList([new_layer(), new_layer()])
+        kind = Sharpness if method == "sharpness" else partial(torch.optim.SGD, lr=RATE)
+        optimizers = [kind(layer.parameters()) for layer in layers]
+        with Node(layers, optimizers, lr_scale=1) as node:
+            for batch in range(8):
+                for layer in layers:
+                    layer.weight.grad = gradient(rank, batch)[None] * (batch < 4)
+                if method == "extragradient":
+                    saved = copy.deepcopy(layers.state_dict())
+                    for optimizer in optimizers:
+                        optimizer.step()
+                    layers.load_state_dict(saved)
+                for optimizer in optimizers:
+                    optimizer.step(lambda: None)
+                node.step()
+            return [layer.weight.detach()[0].clone() for layer in layers]
+
+    mean = -RATE * sum(gradient(rank, batch) for rank in range(2) for batch in range(4)) / 2
+    for weights in in_rounds(lab, script):
+        torch.testing.assert_close(weights, [mean, mean], rtol=0, atol=1e-12)
+
+
+class Unrecorded(torch.optim.SGD):
+    """Changes the weights without autograd's knowledge, as many older optimizers do."""
+
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            parameter.data.add_(parameter.grad, alpha=-self.param_groups[0]["lr"])
+
+
+@pytest.mark.parametrize("machines", [ALONE, GROUPS], ids=str)
+@simulated
+def test_increments_do_not_spoil_a_graph_that_the_optimizers_step_leaves_valid(lab, machines):
+    def script(rank):
+        layers = critic, generator = nn.ModuleList([new_layer(), new_layer()])
+        optimizers = [Unrecorded(layer.parameters(), RATE) for layer in layers]
+        with Node(layers, optimizers, lr_scale=1, group_devices=machines == GROUPS) as node:
+            for batch in range(8):
+                layers.zero_grad()
+                score = critic(generator.weight + gradient(rank, batch))
+                if batch % 2:
+                    score.backward(retain_graph=True, inputs=[critic.weight])
+                    optimizers[0].step()
+                score.neg().backward(inputs=[generator.weight])
+                optimizers[1].step()
+                node.step()
+        return critic.weight.detach()
+
+    first, *_, last = in_rounds(lab, script, machines)
+    assert torch.equal(first, last)
+
+
+@simulated
+def test_sites_step_half_precision_weights_within_autocast(lab):
+    def script(rank):
+        layer = new_layer().half()
+        optimizer = torch.optim.SGD(layer.parameters(), RATE)
+        with Node(layer, [optimizer], data="own") as node:
+            for batch in range(8):
+                layer.weight.grad = gradient(rank, batch)[None].half()
+                time.sleep(0.1)
+                with torch.autocast("cpu", torch.bfloat16):
+                    optimizer.step()
+                node.step()
+        return layer.weight.detach()
+
+    first, second = in_rounds(lab, script)
+    assert first.any()
+    assert torch.equal(first, second)

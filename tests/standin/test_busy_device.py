@@ -90,10 +90,34 @@ def count_waits(settings):
     return {"training": last_waits - first_waits, "gossip": waits.of_gossip[0], "swaps": last_swaps - first_swaps}
 
 
+def count_waits_of_two_players(settings):
+    """Count the waits of a loop whose two optimizers step only in every second batch."""
+    layers = nn.ModuleList([nn.Linear(50, 50, bias=False) for _ in range(2)]).to(standin.load())
+    optimizers = [torch.optim.SGD(layer.parameters(), lr=0.1) for layer in layers]
+    counts = []
+    with Node(layers, optimizers, **settings) as node:
+        for batch in range(20):
+            counts.append(standin.waits())
+            standin.compute(0.02)
+            for layer, optimizer in zip(layers, optimizers, strict=True):
+                layer.weight.grad = torch.ones_like(layer.weight)
+                if batch % 2:
+                    optimizer.step()
+            node.step()
+    return counts[-1] - counts[6]
+
+
 @pytest.fixture(scope="module")
 def waits():
     standin.build()
-    return run_cases(2, {name: (count_waits, settings) for name, settings in FORMS.items()})
+    cases = {name: (count_waits, settings) for name, settings in FORMS.items()}
+    cases |= {name: (count_waits_of_two_players, {"compression": name}) for name in ("exact", "int8")}
+    return run_cases(2, cases)
+
+
+@pytest.mark.parametrize("compression", ["exact", "int8"])
+def test_neither_a_second_optimizer_nor_a_batch_without_a_step_waits_for_the_device(waits, compression):
+    assert waits[compression] == [0, 0]
 
 
 @pytest.mark.parametrize("form", FORMS)

@@ -30,11 +30,12 @@ from lightning_decgan.gossip.exchange.passes import Passes
 from lightning_decgan.gossip.exchange.report import GossipReport
 from lightning_decgan.gossip.exchange.rounds import Exchange, Tamper
 from lightning_decgan.gossip.exchange.turns import Turns
+from lightning_decgan.gossip.model.memory import has_room_for_pending
 from lightning_decgan.gossip.model.reloads import Reloads
 from lightning_decgan.gossip.step import FinishedStep
 from lightning_decgan.gossip.tensors.device import CPU, BatchTimer, has_streams
 from lightning_decgan.gossip.tensors.fragments import Fragments, Span
-from lightning_decgan.gossip.tensors.vector import FlatVector
+from lightning_decgan.gossip.tensors.vector import FlatVector, Targets
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.transport.waits import Wait, add_wait, waiting
 
@@ -261,7 +262,7 @@ class Gossiper:
             by_hand: the names of the parameters that no optimizer holds. Their turn is the last step of a batch.
         """
         began, had_waited = time.perf_counter(), self._batch.has_waited
-        names = {*self._turns.see_step(optimizer, self._named(stepping))}
+        names = {*self._turns.see_step(optimizer, self._named(stepping), self.reloads.start)}
         if self._turns.is_last_step:
             names.update(by_hand)
         with self._waiting(), self.reloads.updating():
@@ -273,7 +274,7 @@ class Gossiper:
                 batch.has_arrived = self._arrives_early(self._in_flight)
             if batch.has_arrived and self._in_flight is not None:
                 self._add_early(names - self._arrival.added)
-            self._add_pending(names)
+            self._add_pending(names, self._targets_in_step)
         if batch.has_waited and not had_waited:
             self._timer.begin_batch()
         batch.seconds += time.perf_counter() - began
@@ -304,6 +305,9 @@ class Gossiper:
             self._timer.carry_over()
         self.reloads.end_all_updates()
         self._turns.find_edits(self.vector.all_tensors())
+        if self._turns.has_repeats:
+            end = self.reloads.sample()
+            self._turns.look_for_trials(end, dict(zip(self.vector.names, self.reloads.places, strict=True)))
         is_alone = self.exchange.neighborhood.is_alone()
         with self._waiting():
             self._look_for_reload()
@@ -319,7 +323,8 @@ class Gossiper:
                 self.reloads.forget()
             elif self._in_flight is None:
                 self._start_next(began)
-        if not self._turns.has_steps:  # as when a gradient scaler has skipped them
+        # A batch has no steps if a gradient scaler has skipped them, or if the program accumulates gradients by hand.
+        if not self._turns.has_steps and not has_room_for_pending(self.vector):
             self.vector.pending.move_to_host()
         self._turns.end_batch()
         self._batch = _Batch()
@@ -491,12 +496,17 @@ class Gossiper:
         pending = self.pending()
         self._add_pending([*pending] if names is None else names)
 
-    def _add_pending(self, names: Collection[str]) -> None:
+    def _add_pending(self, names: Collection[str], targets: Callable[[set[str]], Targets] | None = None) -> None:
         vector = self.vector
         if due := vector.pending.values.keys() & names:
             with self.reloads.updating():
-                vector.pending.add_to(vector.targets(due), vector.names, due)
+                vector.pending.add_to((targets or vector.targets)(due), vector.names, due)
             self._changes.append(Change(None, due, ends_exchange=False))
+
+    def _targets_in_step(self, names: set[str]) -> Targets:
+        """Return targets whose change autograd does not see, as it may not see the optimizer's: a graph may be open."""
+        weights, *copies = self.vector.targets(names)
+        return [[None if each is None else each.data for each in weights], *copies]
 
     def _add_early(self, names: set[str]) -> None:
         """Wait for the exchange in flight, and add its increments to these tensors only."""
@@ -505,10 +515,7 @@ class Gossiper:
         if self._is_outdated:
             self.exchange.drop_increments()
         if names and self.exchange.has_increments:
-            weights, *copies = self.vector.targets(names)
-            # A parameter that the program updates by hand may still be needed for a backward pass.
-            targets = [[None if each is None else each.data for each in weights], *copies]
-            self.exchange.add_early(targets, unless=self._batch.is_reloaded)
+            self.exchange.add_early(self._targets_in_step(names), unless=self._batch.is_reloaded)
             self._changes.append(Change(self._spans(), names, ends_exchange=False))
         self._arrival.added |= names
         self._count_wait(started)

@@ -9,14 +9,25 @@ Other tensors get their increments at the end of the batch: buffers, and paramet
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from typing import Any
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
 
+import numpy as np
+import torch
 from torch import Tensor
 
+from lightning_decgan.gossip.tensors.device import Download
 from lightning_decgan.utils.checksum import checksums
 
 _PATIENCE_BATCHES = 16  # a parameter that has not stepped for longer is taken to be frozen
+
+
+class _Step(NamedTuple):
+    """An optimizer's step: the optimizer's id, and how many steps of the batch have come before."""
+
+    optimizer: int
+    number: int
 
 
 class Turns:
@@ -32,7 +43,9 @@ class Turns:
         self._batches = 0
         self._steps = self._usual_steps = 0  # the optimizers' steps in this batch, and in the last that had any
         self._last_batch: dict[str, int] = {}  # in which each parameter has stepped
-        self._steppers: dict[str, list[int]] = {}  # the ids of the optimizers that have stepped each in this batch
+        self._steppers: dict[str, list[_Step]] = {}  # the steps of each in this batch
+        self._starts: list[Tensor | None] = []  # a sample of the weights before each step of this batch
+        self._unread: tuple[Download, Mapping[str, slice], dict[tuple[int, ...], list[str]]] | None = None
         self._turns: dict[str, int] = {}  # how many of its steps in a batch come before a parameter's turn, if any
         self._checksums: dict[str, str] = {}
 
@@ -46,21 +59,60 @@ class Turns:
         """Whether this batch has had as many optimizer steps as the last one."""
         return self._steps >= self._usual_steps
 
-    def see_step(self, optimizer: object, names: Collection[str]) -> list[str]:
+    def see_step(self, optimizer: object, names: Collection[str], start: Tensor | None) -> list[str]:
         """Count an optimizer's step of these parameters, and return those whose turn it is.
 
         A program may take trial steps and then restore its weights, which would drop the increments. The inner steps of
         meta-learning come before those of another optimizer, and an unrolled GAN repeats the same one. So the turn is
-        the first step of the optimizer that steps a parameter last, as the last batch has shown.
+        the first step of the optimizer that steps a parameter last, as the last batch has shown. If the program
+        has taken that step back, as an extragradient method does, the turn is the first step that it has kept.
+
+        `start` is a sample of the weights before this step. Steps within each other have the same one.
         """
+        self._avoid_trials()
+        step = _Step(id(optimizer), self._steps)
         self._steps += 1
+        self._starts.append(start)
         due = []
         for name in names:
             steppers = self._steppers.setdefault(name, [])
             if len(steppers) == self._turns.get(name, 0):
                 due.append(name)
-            steppers.append(id(optimizer))
+            steppers.append(step)
         return due
+
+    @property
+    def has_repeats(self) -> bool:
+        """Whether a parameter has taken one step after another in this batch."""
+        starts = self._starts
+        return any(starts[steps[0].number] is not starts[steps[-1].number] for steps in self._steppers.values())
+
+    def look_for_trials(self, end: Tensor | None, places: Mapping[str, slice]) -> None:
+        """Begin to find the steps that were taken back, given a sample after all of them. This does not wait for a GPU.
+
+        `places` says where each parameter is in a sample.
+        """
+        samples = [each for each in self._starts if each is not None and end is not None and each.shape == end.shape]
+        if end is None or len(samples) < len(self._starts):  # other tensors gossip now
+            return
+        by_steps = defaultdict[tuple[int, ...], list[str]](list)
+        for name, steps in self._steppers.items():
+            if len(steps) > 1 and name in places:
+                by_steps[tuple(step.number for step in steps)].append(name)
+        with torch.autocast("cpu", enabled=False):  # it refuses to join the other kind of half precision
+            self._unread = Download(torch.stack([*samples, end]).float()), places, by_steps
+
+    def _avoid_trials(self) -> None:
+        if self._unread is None:
+            return
+        (download, places, by_steps), self._unread = self._unread, None
+        samples = download.result().numpy()
+        for numbers, names in by_steps.items():
+            own = np.concatenate([samples[[*numbers, -1], places[name]] for name in names], axis=1)
+            kept = _kept_steps([row.tobytes() for row in own])
+            for name in names:
+                if kept and self._turns[name] not in kept:
+                    self._turns[name] = kept[0]
 
     def waits(self, name: str) -> bool:
         """Whether a tensor's increments must wait for its next step."""
@@ -81,13 +133,14 @@ class Turns:
         """Count a batch."""
         for name, steppers in self._steppers.items():
             self._last_batch[name] = self._batches
-            self._turns[name] = steppers.index(steppers[-1])
+            self._turns[name] = [step.optimizer for step in steppers].index(steppers[-1].optimizer)
         self._usual_steps = self._steps or self._usual_steps
-        self._steps, self._steppers = 0, {}
+        self._steps, self._steppers, self._starts = 0, {}, []
         self._batches += 1
 
     def state_dict(self) -> dict[str, Any]:
         """Return what a resumed run needs to decide as this one does."""
+        self._avoid_trials()
         return {
             "edited": sorted(self.edited),
             "usual_steps": self._usual_steps,
@@ -99,3 +152,19 @@ class Turns:
         """Restore `state_dict`."""
         self.edited, self._usual_steps, self._turns = {*state["edited"]}, state["usual_steps"], {**state["turns"]}
         self._last_batch = {name: self._batches - batches for name, batches in state["idle_batches"].items()}
+        self._unread = None
+
+
+def _kept_steps(weights: Sequence[bytes]) -> list[int]:
+    """Return the steps that are not taken back, given the weights before each step and those after the last.
+
+    Example: the weights return to `a` after a trial step, and to `c` after another.
+        >>> _kept_steps([b"a", b"a", b"c", b"c"])
+        [1]
+    """
+    last_seen = {values: step for step, values in enumerate(weights)}
+    kept, step = [], last_seen[weights[0]]
+    while step < len(weights) - 1:
+        kept.append(step)
+        step = last_seen[weights[step + 1]]
+    return kept

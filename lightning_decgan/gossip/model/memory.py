@@ -20,7 +20,7 @@ from lightning_decgan.peers.transport import limits
 _FREE_BYTES = 256_000_000  # this much memory is not worth saving
 _LEAST_FRAGMENT_BYTES = 128 << 20  # so that a small model is swapped whole
 _WORK_BYTES = 128 << 20  # on a device, for the part of a fragment that is being rounded or unpacked
-_SPARE_PART = 1 / 32  # of a device's memory, which exact swaps may take beyond one model
+_SPARE_PART = 1 / 32  # of a device's memory, for pending increments, and for exact swaps beyond one model
 
 TRAINING_MODELS = 4
 """The model copies that training needs: weights, gradients and the two moments of Adam."""
@@ -82,6 +82,11 @@ def has_room_for_exact_swaps(vector: FlatVector, swaps: int, is_corrected: bool)
     """Whether a device can do the arithmetic of exact swaps without taking memory that the training may need."""
     extra_bytes = device_bytes(vector.size_bytes, False, swaps, is_corrected) - vector.size_bytes
     return extra_bytes <= _SPARE_PART * _total_bytes(vector.device)
+
+
+def has_room_for_pending(vector: FlatVector) -> bool:
+    """Whether the increments of all tensors can wait on their device. Moving them to main memory waits for it."""
+    return vector.size_bytes <= _SPARE_PART * _total_bytes(vector.device)
 
 
 def _total_bytes(device: torch.device) -> float:

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import accumulate, pairwise, starmap
 from typing import Any
 
 import numpy as np
@@ -34,7 +35,12 @@ _HUGE = 1e15  # stands for numbers that are larger or not finite; its square sti
 
 
 class Reloads:
-    """Measures the program's edits of the parameters among `tensors()`, and decides which of them are reloads."""
+    """Measures the program's edits of the parameters among `tensors()`, and decides which of them are reloads.
+
+    Attributes:
+        start: the `sample` with which the last update has begun.
+        places: where each of the tensors is in a sample.
+    """
 
     def __init__(self, tensors: Callable[[], Sequence[Tensor]]) -> None:
         self._tensors = tensors
@@ -44,12 +50,14 @@ class Reloads:
     def release(self) -> None:
         """Drop the views of the parameters, which would keep their memory on a device that they leave."""
         self._addresses: list[int] = []
+        self.places: list[slice] = []
         self._read: Callable[[], Tensor] | None = None  # returns a sample of the parameters at these addresses
 
     def forget(self) -> None:
         """Start anew from the next sample."""
         # From one sample to the next lie an update and an edit in turn. They are added up when an answer is needed.
         self._samples: list[Tensor] = []
+        self.start: Tensor | None = None
         self._changes: Tensor | None = None  # this step's updates and edits before the first sample, in two rows
         self._has_edit = False  # whether the program has had a chance to edit in this step
         self._depth = 0  # the number of updates in progress: one optimizer may wrap another
@@ -62,6 +70,7 @@ class Reloads:
         """Note that an optimizer or gossip is about to change the weights."""
         if not self._depth:
             self._record(is_edit=True)
+            self.start = self._samples[-1] if self._samples else None
         self._depth += 1
 
     def end_update(self) -> None:
@@ -165,7 +174,7 @@ class Reloads:
 
     def _record(self, is_edit: bool) -> None:
         """Take a sample, whose change since the last one is an edit or an update."""
-        now, samples = self._sample(), self._samples
+        now, samples = self.sample(), self._samples
         last = samples[-1] if samples else None
         if last is None or now is None or (last.shape, last.device) != (now.shape, now.device):
             self._samples, self._changes, self._has_edit = [] if now is None else [now], None, False
@@ -177,12 +186,16 @@ class Reloads:
         if len(samples) > _MOST_SAMPLES:
             self._add_up()
 
-    def _sample(self) -> Tensor | None:
+    def sample(self) -> Tensor | None:
+        """Return a few numbers of each parameter, or None if there are no parameters."""
         tensors = self._tensors()
         addresses = [*map(Tensor.data_ptr, tensors)]
         if addresses != self._addresses:  # as after `parameter.data = ...`
             self._addresses = addresses
-            views = [_thin_view(tensor) for tensor in tensors if isinstance(tensor, Parameter)]
+            by_tensor = [_thin_view(tensor) if isinstance(tensor, Parameter) else None for tensor in tensors]
+            ends = accumulate((0 if view is None else len(view) for view in by_tensor), initial=0)
+            self.places = [*starmap(slice, pairwise(ends))]
+            views = [view for view in by_tensor if view is not None]
             self._read = _reader(views) if views else None
         return None if self._read is None else self._read()
 

@@ -384,10 +384,11 @@ class Optimizers:
         self._turn_off_sharding(update)
         self._scale_rates(update)
         self.momentum.see_step(optimizer)
-        after_update = self._before_update(optimizer, False)  # this gives a group's members the same gradients
-        if not self._is_repeated(update):
-            self._see_gradients(optimizer)
-            update.undo += [begin() for begin in update.adjustments]
+        with torch.autocast("cpu", enabled=False):  # it is on in a manual step, and refuses the other half precision
+            after_update = self._before_update(optimizer, False)  # this gives a group's members the same gradients
+            if not self._is_repeated(update):
+                self._see_gradients(optimizer)
+                update.undo += [begin() for begin in update.adjustments]
         update.undo += after_update
         if self.step.number == _WATCHED_STEP and optimizer in self._finders:
             self._watch_for_overwriting(update)

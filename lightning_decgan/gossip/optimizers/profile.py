@@ -58,6 +58,7 @@ _LARGER = 4.0  # gradients that are so much larger still have a norm below 1, wh
 _DECAY = 0.02  # if this is added to the gradient, neither of the two drowns the other
 _LEAST_SHRINKING = 1e-6  # less than this may be rounding
 _INCREMENT = 0.05
+_LEAST_KEPT = 0.8  # of an increment
 _SMALL_EPSILON = 1e-4  # the table holds up to here; with an epsilon like the gradients, Adam acts like SGD
 
 FIRST_MOMENTS = ("exp_avg", "previous_update")
@@ -84,6 +85,8 @@ class OptimizerProfile:
         state_names: the entries of a parameter's state.
         copy_names: those of them that hold weights to which the optimizer returns, so that they need increments too.
         kept: the share of an increment that is left some steps later, if those entries get it too.
+        restores_weights: whether a step that has its gradients returns to weights that it has saved before, as SAM's
+            does. That drops what has been added in between.
         sharding: `"optional"` if the optimizer divides its step among the ranks but also works alone, and `"fixed"`
             if it does not work alone.
         failure: why the optimizer could not be tried. The other attributes are then those of a base class, if any.
@@ -99,6 +102,7 @@ class OptimizerProfile:
     state_names: frozenset[str] = frozenset()
     copy_names: frozenset[str] = frozenset()
     kept: float = 1.0
+    restores_weights: bool = False
     sharding: Literal["none", "optional", "fixed"] = "none"
     failure: str = ""
     starts_proportional: bool = False
@@ -110,7 +114,7 @@ class OptimizerProfile:
     @property
     def loses_increments(self) -> bool:
         """Whether the optimizer takes back a clear part of what gossip adds."""
-        return self.kept < 0.8
+        return self.kept < _LEAST_KEPT
 
 
 _ADAM = OptimizerProfile("normalized", state_names=frozenset({"step", "exp_avg", *SECOND_MOMENTS}))
@@ -310,6 +314,8 @@ class _Trial:
         self._row_dimension = int(len(shape) > 1)
         self._rate, self._steps = _RATE, _STEPS
         self._takes_closure = not {"closure", "kwargs"}.isdisjoint(inspect.signature(self.step).parameters)
+        self._calls_closure = False
+        self._due: set[Tensor] = set()  # the tensors that are about to get the increment
 
     def judge(self) -> OptimizerProfile:
         plain = self._run()
@@ -334,13 +340,18 @@ class _Trial:
             copies = {}
         else:  # A moving average needs no increments. An untouched copy may be used later, as by a slow Lookahead.
             copies = {name: value for name, value in copies.items() if value.equal(self._start)}
+        restores_weights = self._kept(plain, copies, is_early=True) < _LEAST_KEPT <= kept
         decay_names = frozenset[str]()
         if step == "normalized":
             step, decay_names = self._find_decays()
         is_late = step == "normalized" and self._steps == _MANY_STEPS  # the short runs have looked proportional
         found = OptimizerProfile(step, decay_names, frozenset(dict(state)), frozenset(copies), kept)
         return replace(
-            found, starts_proportional=is_late, changes_rate=plain.has_changed_rate, is_sparse=self.is_sparse
+            found,
+            starts_proportional=is_late,
+            changes_rate=plain.has_changed_rate,
+            is_sparse=self.is_sparse,
+            restores_weights=restores_weights,
         )
 
     def _kind_of_step(self, plain: _Run) -> StepKind:
@@ -396,8 +407,8 @@ class _Trial:
 
         return _is_decoupled(effect, effect(1.0, 1.0))
 
-    def _kept(self, plain: _Run, copy_names: Collection[str]) -> float:
-        left = self._run(incremented=copy_names).move - plain.move
+    def _kept(self, plain: _Run, copy_names: Collection[str], is_early: bool = False) -> float:
+        left = self._run(incremented=copy_names, is_early=is_early).move - plain.move
         return float((left * self._increment).sum() / self._increment.square().sum())
 
     def _run(
@@ -407,6 +418,7 @@ class _Trial:
         decay: float = 0.0,
         steps: int = _STEPS,
         incremented: Collection[str] | None = None,
+        is_early: bool = False,
         settings: Mapping[str, float] | None = None,
     ) -> _Run:
         """Train a new probe.
@@ -417,6 +429,7 @@ class _Trial:
             decay: the weight decay.
             steps: the length of the run.
             incremented: if given, the weights and these entries of the state get an increment halfway.
+            is_early: whether they get it within the next step, as soon as that has its gradients.
             settings: further values for the group.
         """
         _seed(self.device)
@@ -431,8 +444,9 @@ class _Trial:
             self._take_step(probe, gradient * values)
         halfway = probe.weight.detach().clone()
         if incremented is not None:
-            for tensor in {probe.weight, *(value for name, value in probe.state() if name in incremented)}:
-                tensor.detach().add_(self._increment)
+            self._due = {probe.weight, *(value for name, value in probe.state() if name in incremented)}
+            if not is_early:
+                self._add_increment()
         for values in self._gradients[steps // 2 : steps]:
             self._take_step(probe, gradient * values)
         if not probe.weight.isfinite().all():
@@ -440,14 +454,25 @@ class _Trial:
         return _Run(probe, probe.weight.detach() - halfway, _rates(probe.optimizer) != rates_before)
 
     def _take_step(self, probe: Probe, gradient: Tensor) -> None:
-        def closure() -> Tensor:
+        def set_gradient() -> None:
             probe.weight.grad = gradient.to_sparse(1) if self.is_sparse else gradient.clone()
+
+        def closure() -> Tensor:
+            self._calls_closure = True
+            set_gradient()
+            self._add_increment()
             return gradient.new_ones(())
 
-        closure()
+        set_gradient()
         if hasattr(probe.optimizer, "extrapolate"):  # the first half of an extragradient step
             probe.optimizer.extrapolate()
+        if not self._calls_closure:
+            self._add_increment()
         self.step(probe.optimizer, **({"closure": closure} if self._takes_closure else {}))
+
+    def _add_increment(self) -> None:
+        while self._due:
+            self._due.pop().detach().add_(self._increment)
 
 
 def _is_decoupled(effect: Callable[[float, float], float], plain: float) -> bool:

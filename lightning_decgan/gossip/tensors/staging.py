@@ -103,8 +103,8 @@ class StreamStaging(Staging):
         self._training_stream.wait_stream(self._stream)
         if self._prefetched is not source:  # nothing was prefetched, as for increments restored from a checkpoint
             self._buffer.copy_(source)
-        self._prefetched = None
-        yield self._buffer
+            self._prefetched = None
+        yield self._buffer  # a prefetched copy stays, because each optimizer's step takes its own part of it
         self._used.record(self._training_stream)
 
     @override
