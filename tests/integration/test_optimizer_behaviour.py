@@ -201,9 +201,9 @@ def steps_until_refused(kind, settings):
     node = Node(layer, [optimizer := kind(layer.parameters())], **settings)
     for step in range(4):
         layer(torch.ones(2)).sum().backward()
-        if step:
-            optimizer.step()
         try:
+            if step:
+                optimizer.step()
             node.step()
         except RuntimeError as error:
             return step, str(error)
