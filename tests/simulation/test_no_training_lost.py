@@ -245,14 +245,14 @@ def test_an_interrupt_in_the_last_mean_leaves_a_model_though_the_script_has_save
 def test_a_machine_removes_its_copies_of_the_files_that_the_script_has_removed(lab):
     def train_and_save(climber):
         climber.train()
-        peers = climber.node.engine._parts.peers
-        (folder := lab.folder / f"disk {peers.mesh.worker}").mkdir()
+        connection = climber.node.engine.connection
+        (folder := lab.folder / f"disk {connection.worker}").mkdir()
         for name in ("best", "old", "new"):
-            write = partial((folder / name).write_text, str(folder) * (1 + peers.mesh.worker))
-            if peers.world.is_first:
+            write = partial((folder / name).write_text, str(folder) * (1 + connection.worker))
+            if connection.world.is_first:
                 (folder / "old").unlink(missing_ok=True)
                 write()
-            save_on_each_machine(peers, str(folder / name), 10, write, TorchCheckpointIO())
+            save_on_each_machine(connection, str(folder / name), 10, write, TorchCheckpointIO())
 
     first = lab.run(partial(train_and_save, Climber(lab, 10)))
     lab.run(partial(train_and_save, Climber(lab, 10)), join=first.machine)
