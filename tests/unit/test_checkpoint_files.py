@@ -24,6 +24,7 @@ from lightning_decgan.strategy.checkpoints.format import (
     MANIFEST_KEY,
     CheckpointError,
     WholeFiles,
+    explain_unsafe,
     make_manifest,
     open_shard,
     other_shards,
@@ -275,3 +276,8 @@ def test_folders_of_the_first_worker_have_a_place_here(monkeypatch: pytest.Monke
     assert files.place("/scratch/a.ckpt") == "/scratch/a-3f9a.ckpt"
     files.folders = ["/home/alice/project", str(tmp_path)]  # a disk that both machines have
     assert files.place(tmp_path / "a.ckpt") == str(tmp_path / "a-3f9a.ckpt")
+
+
+def test_a_file_with_a_newer_pickle_protocol_is_searched_for_objects_without_an_error(tmp_path):
+    torch.save({"weight": torch.ones(2)}, tmp_path / "plugin.ckpt", pickle_protocol=4)
+    assert explain_unsafe(tmp_path / "plugin.ckpt") == ""

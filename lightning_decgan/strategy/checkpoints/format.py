@@ -379,7 +379,7 @@ def unsafe_objects(path: str | os.PathLike) -> list[str]:
     try:
         with fs.open(file, "rb") as content:
             return torch.serialization.get_unsafe_globals_in_checkpoint(content)
-    except (OSError, RuntimeError, ValueError):  # the file is not written yet, or was not written by torch.save
+    except (OSError, RuntimeError, ValueError, UnpicklingError):  # not written yet, or not as torch.save does it
         return []
 
 

@@ -182,6 +182,7 @@ class ScoredSites:
 
     def begin_training(self) -> None:
         """Note the sites with which a new run begins."""
+        self._whole_scores = {}  # an earlier fit's
         if self._last is None and not self._run.is_outside and not self._run.trainer.ckpt_path:
             self._last = present_sites(self._run.trainer.strategy)
 
