@@ -27,8 +27,7 @@ class OuterNesterov:
     """Nesterov momentum on the change between two exchanges; `lr=1, momentum=0` is gossip without an outer step.
 
     The defaults suit short intervals such as `gossip_every=8`. DiLoCo's authors use momentum 0.9 with hundreds of local
-    steps; at 8 steps that diverged in our tests with SGD. With the default topology and more than 8 workers, 0.9 drives
-    them apart even without training.
+    steps. With the default topology and more than 8 workers, 0.9 drives them apart even without training.
 
     Args:
         lr: the outer learning rate, in (0, 2).
