@@ -134,9 +134,9 @@ class Layout:
         named |= {name: codebook.rows for name, codebook in self.codebooks.items()}
         by_memory: dict[tuple[int | str, int], str] = {}
         for name, tensor in named.items():
-            # Integers, and masks that hold infinities, stay the same everywhere.
+            # Integers, and masks that hold infinities, stay the same everywhere. A trained parameter may be frozen now.
             is_real_or_complex = tensor.is_floating_point() or tensor.is_complex()
-            if is_real_or_complex and (tensor.requires_grad or tensor.isfinite().all()):
+            if is_real_or_complex and (tensor.requires_grad or tensor in trained or tensor.isfinite().all()):
                 # Two parameters over the same memory, such as a weight and its transpose, would get increments twice.
                 by_memory.setdefault((tensor.data_ptr() or name, tensor.nbytes), name)
         return {name: named[name] for name in by_memory.values()}
