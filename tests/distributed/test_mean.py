@@ -52,7 +52,7 @@ def test_the_final_model_has_the_last_outer_step(overlap: bool) -> None:
 
 
 def test_the_average_is_exact_where_some_workers_have_more_batches() -> None:
-    assert run_workers(2, climb, (0.0, 1.0), (2, 1), 0.0, {}) == [0.5, 0.5]
+    assert run_workers(2, climb, (0.0, 1.0), (2, 1), 0.0, {}) == [1.0, 1.0]  # the short shard repeats
 
 
 class TakesTurns(Climbs):
@@ -75,5 +75,5 @@ def take_turns() -> float:
     return float(model.weight.detach())
 
 
-def test_workers_with_more_batches_than_others_may_have_frozen_something_else() -> None:
-    assert run_workers(2, take_turns) == [2.5, 2.5]
+def test_workers_with_shards_of_different_lengths_may_freeze_a_parameter_in_turns() -> None:
+    assert run_workers(2, take_turns) == [3.0, 3.0]  # the short shard repeats
