@@ -164,7 +164,8 @@ def test_all_machines_open_the_best_checkpoint_of_a_faster_worker_on_a_slow_line
         )
         trainer.fit(Noisy(200_000), DataLoader(torch.arange(96.0), 2))
         assert Path(saver.best_model_path).is_relative_to(home)
-        return Path(saver.best_model_path).read_bytes()
+        best = torch.load(saver.best_model_path)  # the files differ in what stays on each machine
+        return best["global_step"], str(best["optimizer_states"]), best["state_dict"]["weight"].numpy().tobytes()
 
     lab.network.add = partial(lab.network.add, mbit=0.5)
     for _ in range(3):
