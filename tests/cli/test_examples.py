@@ -137,7 +137,7 @@ def test_lightning_cli_takes_the_strategy_from_yaml():
     process = run("lightning_cli.py", "fit", f"--config={EXAMPLES / 'lightning_cli.yaml'}", "--trainer.max_epochs=2")
     output, _ = process.communicate(timeout=600)
     assert process.returncode == 0, output
-    assert "the steps of Adam are scaled by 1.2" in output
+    assert "the steps of Adam are scaled by 1.4" in output  # the file says "auto", which is √2
     assert float(re.search(r"all workers: (\S+)", output)[1]) > 0.8
 
 
