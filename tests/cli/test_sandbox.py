@@ -164,8 +164,9 @@ sys.stdout.flush()
 open(sys.argv[2]).read()
 """
 COMMAND = """
-import pathlib, sys
+import pathlib, signal, sys
 from lightning_decgan.cli.sandbox.sandbox import Sandbox
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job inherits an ignored SIGINT
 pipes = [pathlib.Path(name).absolute() for name in ("begun", "end")]
 with Sandbox(pathlib.Path("train.py"), pipes).start([*map(str, pipes)], pathlib.Path("out").absolute(), {}) as script:
     script.wait()
