@@ -43,7 +43,11 @@ class Logged:
 
 
 class RecentValues:
-    """Keeps this worker's recent values, and answers the other workers' questions for them."""
+    """Keeps this worker's recent values, and answers the other workers' questions for them.
+
+    The latest object of a process gets all questions. So make it before a collective that precedes the first batch: a
+    faster worker's question would otherwise go to an earlier one, which never gets the value.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self._world, self._mesh = connection.world, connection._mesh
@@ -51,10 +55,6 @@ class RecentValues:
         self._passed: tuple[int, ...] = ()  # the last batch in which this worker will log nothing more
         self._questions: list[Message] = []  # for values that are still to come
         self._mesh.on(_QUESTION, self._hear)
-
-    def is_on(self, connection: Connection) -> bool:
-        """Whether a connection leads to the same run as the one that this object was made for."""
-        return connection.world is self._world
 
     def add(self, name: str, value: Tensor, operation: Any, position: tuple[int, int]) -> Logged:
         """Keep a value of the batch at `position`, which is an epoch and a batch in it."""

@@ -344,6 +344,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.absent_sites.forget()
         best_model.restore_paths(trainer)
         self._connect()
+        self.logs.begin_fit()
         draws = self.connection.make_random_numbers(self.root_device)
 
         yield from self._pass_data_hooks()  # Lightning runs `prepare_data` and `setup`.

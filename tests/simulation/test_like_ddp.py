@@ -111,6 +111,30 @@ def test_a_callback_on_any_rank_reads_a_steps_reduced_values(lab, launcher, read
         assert (seen, kind) == (expected * (rank in readers), dict)
 
 
+@both_launchers
+@pytest.mark.parametrize("order", [(0, 1), (0, 1, 0)], ids=["a new Trainer", "an earlier Trainer"])
+@simulated
+def test_a_later_fit_reads_a_steps_value_that_the_other_worker_has_yet_to_log(lab, launcher, order):
+    class LogsLate(Logs):
+        def training_step(self, batch, batch_idx):
+            time.sleep(0.5 * self.global_rank)
+            return super().training_step(batch, batch_idx)
+
+    def script(rank, nodes):
+        seen = []
+        read = LambdaCallback(
+            on_train_batch_end=lambda trainer, *_: seen.append(trainer.callback_metrics["mean"].item())
+        )
+        strategies = [DecentralizedGossipStrategy(world_timeout=20) for _ in range(2)]
+        trainers = [make_trainer(each, 1, num_nodes=nodes, max_epochs=0, callbacks=[read]) for each in strategies]
+        for index in order:
+            trainers[index].fit_loop.max_epochs += 1
+            trainers[index].fit(LogsLate(), DataLoader(range(4)))
+        return seen
+
+    assert on_two_machines(lab, launcher, script, latency_seconds=0.03) == [[5, 6] * len(order)] * 2
+
+
 @simulated
 def test_a_machine_that_joins_can_read_the_runs_last_values_although_their_names_are_not_sent(lab):
     class LogsOnce(Rises):

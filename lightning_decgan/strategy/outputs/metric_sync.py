@@ -47,6 +47,10 @@ class Logs:
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_step_values": None, "_recent": None, "_unreduced": {}}
 
+    def begin_fit(self) -> None:
+        """Answer the other workers' questions for the values of this `fit`, from now on."""
+        self._recent = RecentValues(self._run.connection)
+
     def log(self, original: Callable[..., None], fx: str, name: str, value: Any, **settings: Any) -> None:
         """Call Lightning's `log` with our own reduce function, unless the user has named a process group."""
         if settings.get("sync_dist_group") is None:
@@ -95,8 +99,7 @@ class Logs:
 
     @property
     def _recent_values(self) -> RecentValues:
-        if self._recent is None or not self._recent.is_on(self._run.connection):
-            self._recent = RecentValues(self._run.connection)
+        assert self._recent is not None
         return self._recent
 
     def _reduce_when_read(self, name: str, value: Tensor, operation: Any) -> None:
