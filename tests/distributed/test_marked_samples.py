@@ -112,7 +112,7 @@ class Remembers(LightningModule):
         self.metric, self.kept, self.metrics = CatMetric(), CatMetric(), MetricCollection([CatMetric()])
         self.kept.persistent(True)
         self.register_buffer("cache", torch.zeros(16), persistent=False)
-        self.together = []
+        self.together, self.kinds = [], {}
 
     def on_train_epoch_start(self):
         self.cache.copy_(sample("edit in a hook"))
@@ -121,6 +121,7 @@ class Remembers(LightningModule):
     def training_step(self, batch, batch_idx):
         self.last_file, self.files = name("string"), (name("tuple"), 1)
         self.losses[name("dictionary key")] = self.global_step
+        self.kinds[name("key of an undeclared dictionary")] = "seen"
         if self.global_step == 0:
             self.phase, self.table = "second", [1, 2]
             self.kept.update(sample("persistent metric"))
@@ -188,7 +189,9 @@ def with_a_trainer(folder, settings):
     own_folder = (folder if "own" in settings else Path.cwd()) / name("path: checkpoints")
     records.is_compared = settings[0] == settings[1] is not None
     saver = ModelCheckpoint(own_folder, monitor="loss")
-    declared = {"shared_attributes": ["net.mask", "table", "phase"], "own_attributes": ["together"]}
+    # A joiner is refused if it would lack a dictionary's numbers, and only shared data lets them travel.
+    own = ["together"] if settings == ("shared", "shared") else ["together", "losses"]
+    declared = {"shared_attributes": ["net.mask", "table", "phase"], "own_attributes": own}
     strategy = DecentralizedGossipStrategy(data=settings[site], **declared)
     callbacks = [saver, Collects(), Stops("loss"), WeightAveraging(use_buffers=False)]
     logger = CSVLogger(".", version=name("path: version"))
