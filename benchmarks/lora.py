@@ -2,8 +2,8 @@
 
     sudo .venv/bin/python benchmarks/lora.py
 
-`examples/lora.py` trains distilgpt2 on the English dictionary in Debian's dict-gcide. Each machine has one core, a folder
-of its own, and a link with 20 Mbit/s up. Traffic is all that the kernels count, in both directions together.
+`examples/lora.py` trains distilgpt2 on the English dictionary in Debian's dict-gcide. Each machine has one core, a
+folder of its own, and a link with 20 Mbit/s up. Traffic is all that the kernels count, in both directions together.
 
 With a late join and a resume, the second machine's command is typed when the first has begun to train.
 Both lose their power after the checkpoint in the middle, and the same commands are typed again.
