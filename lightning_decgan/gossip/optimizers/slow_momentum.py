@@ -90,9 +90,9 @@ class _Bundle:
         return partial(self._end_step, is_stepping, starts)
 
     def _end_step(
-        self, is_stepping: list[bool], starts: Tensors, kept: Any, share: float, decay: float, is_torchs: bool
+        self, is_stepping: list[bool], starts: Tensors, kept: Any, share: float, decay: float, may_prune: bool
     ) -> None:
-        """Do `v = kept * v + x - start`, `x += share * v` and `v *= decay`; `is_torchs` is said of the optimizer."""
+        """Do `v = kept * v + x - start`, `x += share * v` and `v *= decay`."""
         if not starts:
             return
         leads = [*compress(self.leads, is_stepping)]
@@ -105,7 +105,7 @@ class _Bundle:
             torch._foreach_mul_(leads, kept)
             kept = 1.0
         fused_decay = 1.0 if is_cpu else decay
-        self._clear_at_zeros(weights, starts, [*compress(self._masks, is_stepping)], is_torchs)
+        self._clear_at_zeros(weights, starts, [*compress(self._masks, is_stepping)], may_prune)
         # With these settings, SGD's "gradient" is `start - x`, and its momentum buffer is the lead.
         torch._fused_sgd_(
             weights,
@@ -125,8 +125,8 @@ class _Bundle:
             if weight is not original:
                 original.copy_(weight)
 
-    def _clear_at_zeros(self, weights: Tensors, starts: Tensors, masks: list[Tensor], is_torchs: bool) -> None:
-        """Take the lead and the last move from each weight that is exactly zero."""
+    def _clear_at_zeros(self, weights: Tensors, starts: Tensors, masks: list[Tensor], may_prune: bool) -> None:
+        """Take the lead and the last move from each weight that is zero; `may_prune` if the step can set zeros."""
         is_cpu = self._flat.is_cpu
         self._is_kept.fill_(True)
         torch._foreach_copy_(masks, weights)
@@ -134,7 +134,7 @@ class _Bundle:
             return
         self._flat.mul_(self._is_kept.view(torch.uint8))
         # torch's optimizers move a weight onto zero only by chance, and a GPU is spared these passes for that.
-        if is_cpu or not is_torchs:
+        if is_cpu or may_prune:
             are_not_zero = torch._foreach_sign(weights)
             torch._foreach_abs_(are_not_zero)
             torch._foreach_mul_(starts, are_not_zero)
@@ -218,7 +218,7 @@ class SlowMomentum:
         kept = self._follow_rate(place, rate)
         share, decay = (1 - 1 / factor) / self.steps, 1 - 1 / (factor * self.steps)
         ends = [bundle.begin_step() for bundle in self._bundles[place]]
-        return partial(self._end_step, ends, kept, share, decay, not is_third_party(optimizer))
+        return partial(self._end_step, ends, kept, share, decay, is_third_party(optimizer))
 
     @torch.compiler.disable
     def _end_step(self, ends: list[Callable[..., None]], *settings: Any) -> None:
